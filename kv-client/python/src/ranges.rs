@@ -58,7 +58,7 @@ pub(crate) fn items_of_scan(
     limit: Option<Unsigned>,
 ) -> impl futures_util::Stream<Item = kv_client::Result<Item>> {
     let after = after.map(|key| key.0).unwrap_or_default();
-    let scanning = ResumableScan { scan, after, left: limit.map(|limit| limit.0), entries: None };
+    let scanning = ResumableScan { scan, after, remaining: limit.map(|limit| limit.0), entries: None };
     stream::unfold(scanning, ResumableScan::next)
 }
 
@@ -66,19 +66,19 @@ pub(crate) fn items_of_scan(
 struct ResumableScan {
     scan: Scan,
     after: Bytes,
-    left: Option<u64>,
+    remaining: Option<u64>,
     entries: Option<Entries>,
 }
 
 impl ResumableScan {
     async fn next(mut self) -> Option<(kv_client::Result<Item>, Self)> {
-        let rest = || self.scan.clone().after(&self.after).with(self.left, Scan::limit).stream();
+        let rest = || self.scan.clone().after(&self.after).with(self.remaining, Scan::limit).stream();
         let found = self.entries.get_or_insert_with(rest).next().await?;
 
         match &found {
             Ok(found) => {
                 self.after = found.key.clone();
-                self.left = self.left.map(|left| left.saturating_sub(1));
+                self.remaining = self.remaining.map(|left| left.saturating_sub(1));
             }
             Err(error) if error.may_pass() => self.entries = None,
             Err(_) => {}

@@ -70,14 +70,14 @@ pub(crate) struct Waiter(ProcessLocal<Arc<Inbox>>);
 struct Inbox {
     calls: Mutex<Calls>,
     /// The writing end of the socket.
-    bell: UnixStream,
+    wake_socket: UnixStream,
 }
 
 #[derive(Default)]
 struct Calls {
     last_number: u64,
     running: HashMap<u64, AbortHandle>,
-    ended: Vec<(u64, CallResult)>,
+    finished: Vec<(u64, CallResult)>,
 }
 
 #[pymethods]
@@ -91,7 +91,7 @@ impl Waiter {
             Error::new(ErrorKind::Overloaded, format!("the client can't open a socket: {error}; check `ulimit -n`"))
         })?;
 
-        let inbox = Arc::new(Inbox { calls: Mutex::default(), bell });
+        let inbox = Arc::new(Inbox { calls: Mutex::default(), wake_socket: bell });
         runtime.log.listen(Arc::<Inbox>::downgrade(&inbox));
         Ok((Self(ProcessLocal::new(runtime, inbox)), reader.into_raw_fd()))
     }
@@ -128,14 +128,14 @@ impl Waiter {
         let mut calls = locked(&inbox.calls);
         match calls.running.remove(&number) {
             Some(task) => task.abort(),
-            None => calls.ended.retain(|(ended, _)| *ended != number),
+            None => calls.finished.retain(|(ended, _)| *ended != number),
         }
     }
 
     /// The calls that have ended, each as its number, whether it has succeeded, and its result or exception.
     /// Read the socket before this call: a byte that is read later may stand for a newer result.
     fn take(&self, py: Python<'_>) -> Result<Vec<(u64, bool, Py<PyAny>)>> {
-        let ended = std::mem::take(&mut locked(&self.0.get()?.calls).ended);
+        let ended = std::mem::take(&mut locked(&self.0.get()?.calls).finished);
         let convert =
             |(number, ended): (u64, CallResult)| match ended.map_err(PyErr::from).and_then(|it| it.into_python(py)) {
                 Ok(result) => (number, true, result),
@@ -149,7 +149,7 @@ impl Waiter {
         let Ok(inbox) = self.0.get() else { return };
         let mut calls = locked(&inbox.calls);
         calls.running.drain().for_each(|(_, task)| task.abort());
-        calls.ended.clear();
+        calls.finished.clear();
     }
 }
 
@@ -160,8 +160,8 @@ impl Inbox {
         if is_cancelled {
             return;
         }
-        let is_first = calls.ended.is_empty();
-        calls.ended.push((number, ended));
+        let is_first = calls.finished.is_empty();
+        calls.finished.push((number, ended));
         drop(calls);
 
         if is_first {
@@ -171,7 +171,7 @@ impl Inbox {
 
     fn send_wakeup(&self) {
         // A full socket is readable already, and a closed one has nobody who waits.
-        let _unneeded = (&self.bell).write(&[1]);
+        let _unneeded = (&self.wake_socket).write(&[1]);
     }
 }
 

@@ -182,7 +182,7 @@ enum Store {
 struct LazyCluster {
     found: Arc<OnceLock<ConnectedCluster>>,
     /// Each runtime has one search at a time. It waits for no other runtime, which may have stopped running.
-    turns: Arc<Mutex<HashMap<runtime::Id, DiscoveryLock>>>,
+    discovery_locks: Arc<Mutex<HashMap<runtime::Id, DiscoveryLock>>>,
 }
 
 type DiscoveryLock = Arc<tokio::sync::Mutex<()>>;
@@ -197,7 +197,7 @@ impl LazyCluster {
     }
 
     fn discovery_lock(&self) -> DiscoveryLock {
-        let mut turns = lock(&self.turns);
+        let mut turns = lock(&self.discovery_locks);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(Handle::current().id()).or_default().clone()
     }
@@ -226,7 +226,7 @@ impl Backend {
     /// A cluster. If it is not found yet, the first call looks for it.
     pub(super) fn of_cluster(settings: Settings, connected: Option<ConnectedCluster>) -> Self {
         let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
-        Self::new(Store::Cluster(LazyCluster { found, turns: Arc::default() }), settings)
+        Self::new(Store::Cluster(LazyCluster { found, discovery_locks: Arc::default() }), settings)
     }
 
     pub(crate) fn local(store: impl LocalStore + 'static) -> Self {

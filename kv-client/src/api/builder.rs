@@ -31,7 +31,8 @@ pub const ENDPOINTS_MAX: usize = 100;
 const RESOLVER_WAIT_MAX: Duration = Duration::from_secs(12);
 
 /// The message for an address that may hold a token, and so is not shown.
-const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
+const REDACTED_ADDRESS_MESSAGE: &str =
+    "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
 
 /// Configures and makes a [`Client`].
 ///
@@ -100,7 +101,7 @@ impl ClientBuilder {
                 percent_decode_str(credential.strip_prefix("kv://").unwrap_or(credential)).decode_utf8_lossy();
             let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
             let (user, token) =
-                credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
+                credential.split_once(':').filter(fits).ok_or_else(|| invalid(REDACTED_ADDRESS_MESSAGE.to_owned()))?;
             dial.user = Some(user.to_owned());
             dial.token = Some(Secret(token.to_owned()));
             list = rest;
@@ -394,7 +395,7 @@ fn check(address: &str) -> Result<()> {
     });
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port != 0 => Ok(()),
-        _ if address.contains("kv_") => Err(invalid(CREDENTIAL.to_owned())),
+        _ if address.contains("kv_") => Err(invalid(REDACTED_ADDRESS_MESSAGE.to_owned())),
         _ => Err(invalid(format!("{address:?} is not an address; write host:port, as in 127.0.0.1:7101"))),
     }
 }

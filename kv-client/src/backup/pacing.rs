@@ -42,9 +42,9 @@ impl Pacing {
         let began = Instant::now();
         let has_time = || lock(&gate.state).completed_at.unwrap_or(began).max(began).elapsed() < timeout;
         while !puts.is_empty() {
-            let place = gate.enter().await;
+            let permit = gate.enter().await;
             let mut count = puts.len();
-            if let Some(pause) = place.probe_after {
+            if let Some(pause) = permit.probe_after {
                 sleep(pause).await;
                 count = 1;
             }
@@ -52,9 +52,9 @@ impl Pacing {
             match send(puts[..count].to_vec()).await {
                 Ok(_) => {
                     puts.drain(..count);
-                    place.record_success();
+                    permit.record_success();
                 }
-                Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => place.record_rejection(&error),
+                Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => permit.record_rejection(&error),
                 Err(error) => return Err(error),
             }
         }
@@ -88,8 +88,8 @@ impl Gate {
     async fn enter(&self) -> Permit<'_> {
         let _first_in_line = self.line.lock().await;
         loop {
-            if let Some(place) = self.try_enter() {
-                return place;
+            if let Some(permit) = self.try_enter() {
+                return permit;
             }
             self.left.notified().await;
         }

@@ -106,8 +106,8 @@ impl Verified {
         self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
         let pacing = Pacing::default();
         let write = |at| self.restore_shard(&nodes, &pacing, restore, at, &wants);
-        let note_written = |count| self.record_written(&nodes, restore, count);
-        let written = write_shards(first..shards.len(), self.store.jobs, write, note_written).await?;
+        let record_written = |count| self.record_written(&nodes, restore, count);
+        let written = write_shards(first..shards.len(), self.store.jobs, write, record_written).await?;
 
         advance(&nodes, restore).await?;
         end(&nodes, restore).await.map(|()| written)
@@ -211,7 +211,7 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
     shards: Range<usize>,
     jobs: usize,
     write: impl FnMut(usize) -> W,
-    mut note_written: impl FnMut(usize) -> N,
+    mut record_written: impl FnMut(usize) -> N,
 ) -> Result<u64> {
     let mut count = shards.start;
     let mut all_keys = 0;
@@ -221,7 +221,7 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
     while let Some(keys) = writes.try_next().await? {
         all_keys += keys;
         count += 1;
-        note_written(count).await?;
+        record_written(count).await?;
     }
     Ok(all_keys)
 }
@@ -415,11 +415,11 @@ mod tests {
             events.borrow_mut().push(format!("shard {at}"));
             Ok(10)
         };
-        let note_written = |count: usize| {
+        let record_written = |count: usize| {
             events.borrow_mut().push(format!("note {count}"));
             ready(Ok(()))
         };
-        let keys = write_shards(1..SECONDS.len(), 3, write, note_written).await.ok();
+        let keys = write_shards(1..SECONDS.len(), 3, write, record_written).await.ok();
         (keys, events.take())
     }
 

@@ -53,12 +53,12 @@ pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
 /// So many shards are copied at once, each with at most 25 MiB of memory.
 const CONCURRENT_SHARDS_MAX: usize = 4;
 /// A backup fails after so many cuts of which none has added a shard to those that were copied whole.
-const FUTILE_CUTS_MAX: usize = 8;
+const CUTS_WITHOUT_PROGRESS_MAX: usize = 8;
 /// A read is sent so many times before the backup turns to another cut, and to other replicas.
 const READ_ATTEMPTS: usize = 3;
 /// An upload that is lost is begun so many times.
 const UPLOAD_ATTEMPTS: usize = 3;
-const RENEW_EVERY: Duration = Duration::from_micros(KEEP_MICROS / 6);
+const RENEW_INTERVAL: Duration = Duration::from_micros(KEEP_MICROS / 6);
 /// A silent node delays the next renewal of all others by so long.
 const RENEW_TIMEOUT: Duration = Duration::from_micros(KEEP_MICROS / 3);
 
@@ -186,9 +186,9 @@ impl Store {
         self.tracker.begin("waiting for the cluster", 0);
         let nodes = Nodes::of(client).await?;
         let cuts = CutDriver::default();
-        let made = self.tracker.run(Box::pin(cuts.make(&nodes, &|_, _, _| Duration::ZERO))).await;
+        let completed_cut = self.tracker.run(Box::pin(cuts.make(&nodes, &|_, _, _| Duration::ZERO))).await;
         cuts.release(&nodes).await;
-        made.map(drop)
+        completed_cut.map(drop)
     }
 
     async fn take(&self, client: &Client, options: &BackupOptions, search: Search) -> Result<Taken> {
@@ -297,7 +297,7 @@ impl BackupRun<'_> {
                 Err(error) => return Err(error),
             };
             futile_cuts += usize::from(lock(&self.state).copied.len() == copied_before);
-            if futile_cuts == FUTILE_CUTS_MAX {
+            if futile_cuts == CUTS_WITHOUT_PROGRESS_MAX {
                 return Err(error);
             }
 
@@ -352,7 +352,7 @@ impl BackupRun<'_> {
             loop {
                 let calls = sources.iter().map(|source| source.call(BackupStep::Renew)).collect();
                 self.nodes.run(cut, calls, RENEW_TIMEOUT).await;
-                sleep(RENEW_EVERY).await;
+                sleep(RENEW_INTERVAL).await;
             }
         };
         let copies = stream::iter(0..sources.len()).map(|at| self.copy_shard(&sources[at]));

@@ -90,7 +90,7 @@ pub(crate) struct BucketImport {
     overwrites: bool,
     /// The uploads that the cluster had registered when the import began.
     registered: OnceCell<BTreeSet<UploadId>>,
-    held: Mutex<DeferredKeys>,
+    deferred: Mutex<DeferredKeys>,
 }
 
 #[derive(Debug, Default)]
@@ -102,7 +102,7 @@ struct DeferredKeys {
 
 impl BucketImport {
     pub(crate) fn new(bucket: Bucket, overwrites: bool) -> Self {
-        Self { bucket, overwrites, registered: OnceCell::new(), held: Mutex::default() }
+        Self { bucket, overwrites, registered: OnceCell::new(), deferred: Mutex::default() }
     }
 
     /// Writes a piece, or keeps another key for [`Self::finish`]. Returns whether it has written.
@@ -114,7 +114,7 @@ impl BucketImport {
             }
             BlobKey::Manifest(blob) => {
                 let upload = self.free_id(blob.upload).await?;
-                lock(&self.held).manifests.insert(blob.name.clone(), Blob { upload, ..blob });
+                lock(&self.deferred).manifests.insert(blob.name.clone(), Blob { upload, ..blob });
                 return Ok(false);
             }
             BlobKey::Registration(upload) => {
@@ -126,13 +126,13 @@ impl BucketImport {
                 (self.bucket.timer_key(upload), upload)
             }
         };
-        lock(&self.held).upkeep.insert(key, (upload, value, ttl));
+        lock(&self.deferred).upkeep.insert(key, (upload, value, ttl));
         Ok(false)
     }
 
     /// Commits the manifests. Returns the number of keys that this has written, and the blobs that are left out.
     pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
-        let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.held));
+        let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.deferred));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
         let mut written = 0;
         let mut left_out = Vec::new();

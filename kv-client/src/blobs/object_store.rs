@@ -25,7 +25,7 @@ use crate::model::{
 /// A stream of deletes has so many under way.
 const CONCURRENT_DELETES_MAX: usize = 16;
 /// A listing with a delimiter reads so many blobs of one directory. Then a new scan leaps behind the directory.
-const PASSED_MAX: usize = 1_000;
+const SKIPPED_BLOBS_MAX: usize = 1_000;
 /// A get of more bytes first reads [`SAMPLES`] random pieces.
 const TRUSTED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const SAMPLES: usize = 4;
@@ -106,7 +106,7 @@ impl ObjectStore for Bucket {
             if common_prefixes.last() != Some(&child) {
                 common_prefixes.push(child);
                 passed = 1;
-            } else if passed == PASSED_MAX {
+            } else if passed == SKIPPED_BLOBS_MAX {
                 // `0` is the character behind `/`.
                 listing = self.objects(prefix, &format!("{child}0"));
             }

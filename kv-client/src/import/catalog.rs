@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_core::topic::{Name, TOPICS};
 
-use super::{LACKS_PIECES, blob_left_out, topic_exists, topic_incomplete};
+use super::{MISSING_PIECES, blob_left_out, topic_exists, topic_incomplete};
 use crate::{
     api::{
         client::Client,
@@ -111,7 +111,7 @@ impl Catalog {
             chosen.left_out.extend(keys.pieces_left_out(&bucket));
             for blob in keys.selected {
                 if keys.uploads[&blob.upload()].pieces < blob.pieces() {
-                    chosen.left_out.push(blob_left_out(&bucket, &blob.name, LACKS_PIECES));
+                    chosen.left_out.push(blob_left_out(&bucket, &blob.name, MISSING_PIECES));
                 } else {
                     chosen.blobs.insert((bucket.clone(), blob.upload()), blob);
                 }

@@ -136,8 +136,11 @@ impl Import {
             let (written, left_out) = blobs.finish().await?;
             imported.written += written;
             for (name, end) in left_out {
-                let why =
-                    if end == BlobImportOutcome::Changed { "a client has changed it meanwhile" } else { LACKS_PIECES };
+                let why = if end == BlobImportOutcome::Changed {
+                    "a client has changed it meanwhile"
+                } else {
+                    MISSING_PIECES
+                };
                 imported.left_out.push(blob_left_out(&bucket, &name, why));
             }
         }
@@ -155,7 +158,7 @@ impl Import {
     }
 }
 
-const LACKS_PIECES: &str = "pieces of it are missing";
+const MISSING_PIECES: &str = "pieces of it are missing";
 
 fn topic_exists(name: &Name) -> String {
     format!("the topic {name} is left out, since the cluster has it; to replace it, run `kv topic delete {name}` first")

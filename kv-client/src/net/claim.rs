@@ -30,7 +30,7 @@ use crate::model::{
 };
 
 /// Timers stand still during a suspend, so a wait looks at the clocks this often.
-const LOOK_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// A moment by two clocks. The steady one does not count the time for which the machine slept or was moved, and the wall
 /// clock may be set back. A wall clock that is set forward looks like a suspend.
@@ -52,7 +52,7 @@ impl Moment {
     /// Waits until this much time has elapsed.
     pub(crate) async fn until(self, time: Duration) {
         while let Some(left) = time.checked_sub(self.elapsed()).filter(|left| !left.is_zero()) {
-            sleep(left.min(LOOK_MAX)).await;
+            sleep(left.min(POLL_INTERVAL_MAX)).await;
         }
     }
 }
@@ -123,7 +123,7 @@ impl Claim {
     pub(crate) async fn ended(self: Arc<Self>) {
         let mut changes = self.renewed.subscribe();
         while let Some(left) = self.time_left() {
-            let _changed_or_due = tokio::time::timeout(left.min(LOOK_MAX), changes.changed()).await;
+            let _changed_or_due = tokio::time::timeout(left.min(POLL_INTERVAL_MAX), changes.changed()).await;
         }
     }
 

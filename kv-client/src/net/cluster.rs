@@ -31,7 +31,7 @@ const WAIT_LINKS_MAX: u8 = 64;
 /// Of 1,024 places on a link, waits take this many. The rest is for threads that choose the link at the same moment.
 const WAITS_PER_1024: usize = 1_000;
 /// The interval at which idle links for waits are closed.
-const IDLE_CHECK: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A runtime that starts no task within this time is left.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     pub(crate) dialer: Arc<Dialer>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
-    home: Arc<Mutex<RuntimeState>>,
+    runtime_state: Arc<Mutex<RuntimeState>>,
 }
 
 /// All that is bound to one runtime.
@@ -53,7 +53,7 @@ struct RuntimeState {
     /// Each link with the version of the addresses at which its own address was last checked.
     links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
     /// The task that keeps the map and the links up to date. It ends only with its runtime. `None` once the client is closed.
-    upkeep: Option<AbortHandle>,
+    maintenance_task: Option<AbortHandle>,
     /// The last check of whether the runtime runs.
     checked_at: Option<Instant>,
 }
@@ -82,11 +82,21 @@ impl Cluster {
         }
 
         let dialer = Arc::new(dialer.restrict_to_cluster(routing.cluster()));
-        let home = RuntimeState { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
-        let home = Arc::new(Mutex::new(home));
-        let cluster =
-            Self { routing, sessions: Sessions::default(), dialer, endpoints: settings.endpoints.clone(), home };
-        lock(&cluster.home).upkeep = Some(cluster.spawn_maintenance());
+        let runtime_state = RuntimeState {
+            runtime: Handle::current(),
+            links: BTreeMap::new(),
+            maintenance_task: None,
+            checked_at: None,
+        };
+        let runtime_state = Arc::new(Mutex::new(runtime_state));
+        let cluster = Self {
+            routing,
+            sessions: Sessions::default(),
+            dialer,
+            endpoints: settings.endpoints.clone(),
+            runtime_state,
+        };
+        lock(&cluster.runtime_state).maintenance_task = Some(cluster.spawn_maintenance());
         Ok(cluster)
     }
 
@@ -104,51 +114,53 @@ impl Cluster {
     /// runs only while somebody blocks on it.
     pub(crate) fn check_runtime(self: &Arc<Self>) {
         let Ok(here) = Handle::try_current() else { return };
-        let mut home = lock(&self.home);
-        if home.runtime.id() == here.id() || home.checked_at.is_some_and(|at| at.elapsed() < STALL_TIMEOUT) {
+        let mut runtime_state = lock(&self.runtime_state);
+        if runtime_state.runtime.id() == here.id()
+            || runtime_state.checked_at.is_some_and(|at| at.elapsed() < STALL_TIMEOUT)
+        {
             return;
         }
-        home.checked_at = Some(Instant::now());
-        let suspect = home.runtime.clone();
-        drop(home);
+        runtime_state.checked_at = Some(Instant::now());
+        let suspect = runtime_state.runtime.clone();
+        drop(runtime_state);
 
         let cluster = Arc::clone(self);
         here.spawn(async move {
             let is_stalled = timeout(STALL_TIMEOUT, suspect.spawn(async {})).await.is_err();
-            let home = lock(&cluster.home);
-            if is_stalled && home.runtime.id() == suspect.id() {
-                cluster.migrate_to_current_runtime(home);
+            let runtime_state = lock(&cluster.runtime_state);
+            if is_stalled && runtime_state.runtime.id() == suspect.id() {
+                cluster.migrate_to_current_runtime(runtime_state);
             }
         });
     }
 
     /// Locks the home, after a move to the caller's runtime if the last one has ended.
     fn runtime_state(&self) -> MutexGuard<'_, RuntimeState> {
-        let home = lock(&self.home);
-        if !home.upkeep.as_ref().is_some_and(AbortHandle::is_finished) {
-            return home;
+        let runtime_state = lock(&self.runtime_state);
+        if !runtime_state.maintenance_task.as_ref().is_some_and(AbortHandle::is_finished) {
+            return runtime_state;
         }
-        self.migrate_to_current_runtime(home);
-        lock(&self.home)
+        self.migrate_to_current_runtime(runtime_state);
+        lock(&self.runtime_state)
     }
 
-    fn migrate_to_current_runtime(&self, mut home: MutexGuard<'_, RuntimeState>) {
-        let Some(upkeep) = &home.upkeep else { return };
+    fn migrate_to_current_runtime(&self, mut runtime_state: MutexGuard<'_, RuntimeState>) {
+        let Some(upkeep) = &runtime_state.maintenance_task else { return };
         upkeep.abort();
-        home.runtime = Handle::current();
-        home.upkeep = Some(self.spawn_maintenance());
+        runtime_state.runtime = Handle::current();
+        runtime_state.maintenance_task = Some(self.spawn_maintenance());
         self.routing.streams.abandon();
-        let links = std::mem::take(&mut home.links);
+        let links = std::mem::take(&mut runtime_state.links);
 
         // The calls that fail by this need the lock.
-        drop(home);
+        drop(runtime_state);
         links.values().for_each(|(_, link)| link.close());
     }
 
     fn spawn_maintenance(&self) -> AbortHandle {
         let refresh = keep_fresh(self.routing.clone(), self.endpoints.clone(), self.dialer.clone());
-        let forget = forget_former_nodes(self.routing.clone(), self.home.clone());
-        tokio::spawn(join3(refresh, forget, close_idle_links(self.home.clone()))).abort_handle()
+        let forget = forget_former_nodes(self.routing.clone(), self.runtime_state.clone());
+        tokio::spawn(join3(refresh, forget, close_idle_links(self.runtime_state.clone()))).abort_handle()
     }
 
     /// Records that a node could not be reached at this address, so that another known address is tried next. Returns
@@ -204,14 +216,14 @@ impl Cluster {
         let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
         let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);
 
-        let links = &lock(&self.home).links;
+        let links = &lock(&self.runtime_state).links;
         let has_capacity = |lane: &Lane| links.get(&(node, *lane)).is_none_or(|(_, link)| link.load() < waits_max);
         (0..WAIT_LINKS_MAX).map(Lane::Waits).find(has_capacity)
     }
 
     /// Stops the background tasks. Links are closed when their last user drops them.
     pub(crate) fn close(&self) {
-        if let Some(upkeep) = lock(&self.home).upkeep.take() {
+        if let Some(upkeep) = lock(&self.runtime_state).maintenance_task.take() {
             upkeep.abort();
         }
         self.sessions.close();
@@ -219,10 +231,10 @@ impl Cluster {
 }
 
 /// Closes the links for waits that no caller holds, except the first of each node. Runs until it is aborted.
-async fn close_idle_links(home: Arc<Mutex<RuntimeState>>) {
+async fn close_idle_links(runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
-        sleep(IDLE_CHECK).await;
-        lock(&home)
+        sleep(IDLE_CHECK_INTERVAL).await;
+        lock(&runtime_state)
             .links
             .retain(|(_, lane), (_, link)| !matches!(lane, Lane::Waits(1..)) || Arc::strong_count(link) > 1);
     }
@@ -230,12 +242,12 @@ async fn close_idle_links(home: Arc<Mutex<RuntimeState>>) {
 
 /// Whenever a map was taken, closes the links to nodes that are no members any more, and forgets their addresses. A link
 /// with calls under way is closed once the last one has ended. Runs until it is aborted.
-async fn forget_former_nodes(routing: Arc<Routing>, home: Arc<Mutex<RuntimeState>>) {
+async fn forget_former_nodes(routing: Arc<Routing>, runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
         // From now on a change wakes this task, even while it reads the map.
         let changed = routing.map_changed.notified();
         let members = routing.members();
-        lock(&home).links.retain(|(node, _), _| members.contains(node));
+        lock(&runtime_state).links.retain(|(node, _), _| members.contains(node));
         routing.forget_addresses(&members);
         changed.await;
     }

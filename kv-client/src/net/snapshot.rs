@@ -34,7 +34,7 @@ use crate::model::{
 /// The time between two renewals. Several may fail before the snapshot expires.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
 /// While a read waits, renewals come this often, since their answers tell whether its node was given up.
-const DOUBT_PERIOD: Duration = Duration::from_secs(1);
+const FAST_RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// The deadline of a renewal, and of the close.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -56,7 +56,8 @@ async fn run_snapshot(
         Ok(table) => table,
         Err(error) => return drop(caller.send(Err(error))),
     };
-    let pins = Pins { cluster, table, loss: watch::Sender::new(None), doubt: Notify::new(), closed: OnceCell::new() };
+    let pins =
+        Pins { cluster, table, loss: watch::Sender::new(None), renew_early: Notify::new(), closed: OnceCell::new() };
     let pins = Arc::new(pins);
     drop(caller.send(Ok(SnapshotHandle(Arc::clone(&pins)))));
 
@@ -90,7 +91,7 @@ impl View for SnapshotHandle {
                     biased;
                     loss = self.0.ended() => return Err(lost(loss)),
                     answer = &mut read => return answer,
-                    () = sleep(DOUBT_PERIOD) => self.0.doubt.notify_one(),
+                    () = sleep(FAST_RENEWAL_PERIOD) => self.0.renew_early.notify_one(),
                 }
             }
         })
@@ -114,7 +115,7 @@ struct Pins {
     /// The first reason for which the snapshot has ended.
     loss: watch::Sender<Option<Loss>>,
     /// Asks for an early renewal.
-    doubt: Notify,
+    renew_early: Notify,
     closed: OnceCell<Result<()>>,
 }
 
@@ -150,8 +151,9 @@ impl Pins {
     async fn renew_until_lost(&self) -> Loss {
         let mut renewed = Instant::now();
         loop {
-            sleep(DOUBT_PERIOD).await;
-            let _or_it_is_due = timeout(RENEWAL_PERIOD.saturating_sub(renewed.elapsed()), self.doubt.notified()).await;
+            sleep(FAST_RENEWAL_PERIOD).await;
+            let _or_it_is_due =
+                timeout(RENEWAL_PERIOD.saturating_sub(renewed.elapsed()), self.renew_early.notified()).await;
 
             match self
                 .ask_coordinator(snapshot_renew_to_wire(self.table.id), Instant::now() + COORDINATOR_TIMEOUT)

@@ -23,18 +23,22 @@ use crate::model::{
 pub(crate) struct SpawnedFuture<T> {
     future: Weak<Mutex<Option<BoxFuture<'static, Result<T>>>>>,
     task: JoinHandle<Result<T>>,
-    outcome_if_cut_off: Outcome,
+    outcome_if_cancelled: Outcome,
 }
 
 impl<T: Send + 'static> SpawnedFuture<T> {
     /// Starts the future. If the runtime ends first, the error has this outcome.
-    pub(crate) fn spawn(runtime: &Handle, outcome_if_cut_off: Outcome, future: BoxFuture<'static, Result<T>>) -> Self {
+    pub(crate) fn spawn(
+        runtime: &Handle,
+        outcome_if_cancelled: Outcome,
+        future: BoxFuture<'static, Result<T>>,
+    ) -> Self {
         let shared = Arc::new(Mutex::new(Some(future)));
         let future = Arc::downgrade(&shared);
         let task = runtime.spawn(poll_fn(move |context| {
             lock(&shared).as_mut().map_or(Poll::Pending, |future| future.poll_unpin(context))
         }));
-        Self { future, task, outcome_if_cut_off }
+        Self { future, task, outcome_if_cancelled }
     }
 }
 
@@ -45,7 +49,7 @@ impl<T> Future for SpawnedFuture<T> {
         Poll::Ready(match ready!(self.task.poll_unpin(context)) {
             Ok(result) => result,
             Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-            Err(_) => Err(runtime_ended().with_outcome(self.outcome_if_cut_off)),
+            Err(_) => Err(runtime_ended().with_outcome(self.outcome_if_cancelled)),
         })
     }
 }

@@ -31,8 +31,8 @@ use crate::model::{
 pub struct Failure {
     kind: ErrorKind,
     outcome: Outcome,
-    happens: bool,
-    which: OperationFilter,
+    takes_effect: bool,
+    filter: OperationFilter,
     key: Option<Bytes>,
     /// Number of operations that still have to fail; `None` for all.
     left: Option<u32>,
@@ -117,8 +117,8 @@ impl Failure {
         Self {
             kind,
             outcome: Outcome::NotApplied,
-            happens: false,
-            which: OperationFilter::All,
+            takes_effect: false,
+            filter: OperationFilter::All,
             key: None,
             left: Some(1),
         }
@@ -133,7 +133,7 @@ impl Failure {
 
     /// The operation takes effect although it fails. The caller of a write is told that its outcome is unknown.
     pub fn after_the_fact(mut self) -> Self {
-        self.happens = true;
+        self.takes_effect = true;
         self.outcome(Outcome::Unknown)
     }
 
@@ -205,14 +205,14 @@ impl Failure {
         self
     }
 
-    fn only(mut self, which: OperationFilter) -> Self {
-        self.which = which;
+    fn only(mut self, filter: OperationFilter) -> Self {
+        self.filter = filter;
         self
     }
 
     /// If this operation has to fail, counts it, and returns the error and whether the operation takes effect.
     pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
-        let fits = match self.which {
+        let fits = match self.filter {
             OperationFilter::All => true,
             OperationFilter::Writes => target.is_write(),
             OperationFilter::StoringWrites => target.stores_a_value(),
@@ -224,7 +224,7 @@ impl Failure {
         }
         self.left = self.left.map(|left| left - 1);
         let outcome = if target.is_write() { self.outcome } else { Outcome::NotApplied };
-        Some((Error::not_applied(self.kind, "a planned failure").with_outcome(outcome), self.happens))
+        Some((Error::not_applied(self.kind, "a planned failure").with_outcome(outcome), self.takes_effect))
     }
 
     /// Whether no further operation will fail.

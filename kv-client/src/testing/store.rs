@@ -39,8 +39,8 @@ pub(super) struct Store {
     pub(super) cluster: ClusterId,
     entries: BTreeMap<bytes::Bytes, StoredEntry>,
     pub(super) revision: Revision,
-    /// The store's clock is the time since `born`, plus `advanced`. A snapshot's copy has no `born`.
-    born: Option<Instant>,
+    /// The store's clock is the time since `created_at`, plus `advanced`. A snapshot's copy has no `created_at`.
+    created_at: Option<Instant>,
     pub(super) advanced: Duration,
     deadlines: BTreeSet<(Duration, Key)>,
     /// The last changes, up to `revision`, without a gap.
@@ -64,7 +64,7 @@ impl Default for Store {
             cluster: ClusterId(fastrand::u128(1..)),
             entries: BTreeMap::new(),
             revision: Revision(0),
-            born: Some(Instant::now()),
+            created_at: Some(Instant::now()),
             advanced: Duration::ZERO,
             deadlines: BTreeSet::new(),
             history: VecDeque::new(),
@@ -140,7 +140,7 @@ impl Store {
 
         let within = self.entries.range(range.from.clone()..).take_while(|(key, _)| range.contains(key));
         let entries = within.map(|(key, held)| (key.clone(), held.clone())).collect();
-        Self { entries, revision: self.revision, born: None, advanced: now, ..Self::default() }
+        Self { entries, revision: self.revision, created_at: None, advanced: now, ..Self::default() }
     }
 
     /// A page of entries, also for a count: the client adds them up, as it does for an older node.
@@ -305,7 +305,7 @@ impl Store {
     }
 
     fn now(&self) -> Duration {
-        self.born.map_or(Duration::ZERO, |born| born.elapsed()).saturating_add(self.advanced)
+        self.created_at.map_or(Duration::ZERO, |born| born.elapsed()).saturating_add(self.advanced)
     }
 
     fn deadline(&self, ttl: Option<Ttl>) -> Option<Duration> {

@@ -105,8 +105,8 @@ impl BackupDiff {
 
         // A shard that has split is read once for each part. Only the first part reports its locks.
         let is_first_part = earlier_shard.arc.map(|arc| arc.first) == later_shard.arc.map(|arc| arc.first);
-        let earlier = if is_first_part { earlier_entries.met } else { BackupReader::default() };
-        Ok(Self { prefix: self.prefix.clone(), has_keys, earlier, later: later_entries.met, ..*self })
+        let earlier = if is_first_part { earlier_entries.seen_locks } else { BackupReader::default() };
+        Ok(Self { prefix: self.prefix.clone(), has_keys, earlier, later: later_entries.seen_locks, ..*self })
     }
 
     /// Adds the locks that the comparison of a shard has met.

@@ -65,7 +65,7 @@ pub struct BackupEntry {
 #[derive(Debug, Default)]
 pub struct BackupReader {
     locks: Vec<KeyLock>,
-    listed: BTreeSet<(Position, LockId)>,
+    commit_list: BTreeSet<(Position, LockId)>,
     /// The users of the cluster.
     pub users: Users,
     /// The number of keys, without those that transactions were just creating or deleting.
@@ -97,14 +97,14 @@ impl BackupReader {
 
         // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
         // that has the primary key is believed.
-        self.listed.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.has(*primary)));
+        self.commit_list.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.has(*primary)));
         Ok(())
     }
 
     /// Adds what another reader has collected from other shards.
     pub fn absorb(&mut self, other: Self) {
         self.locks.extend(other.locks);
-        self.listed.extend(other.listed);
+        self.commit_list.extend(other.commit_list);
         self.keys += other.keys;
         if other.users != Users::default() {
             self.users = other.users;
@@ -139,7 +139,7 @@ impl BackupReader {
     pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
         // A lock is committed exactly if the list of its primary shard has it. The keys of all other locks keep their
         // old values.
-        let is_committed = |lock: &&KeyLock| self.listed.contains(&(lock.owner.primary, lock.id()));
+        let is_committed = |lock: &&KeyLock| self.commit_list.contains(&(lock.owner.primary, lock.id()));
         let is_wanted = |lock: &&KeyLock| shard.has(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
         self.locks.iter().filter(is_wanted).filter(is_committed).map(|lock| (&lock.key, lock)).collect()
     }
@@ -154,7 +154,7 @@ pub(super) struct Entries<'a> {
     /// A stored entry that waits for the locks of lower keys.
     stored: Option<BackupEntry>,
     /// The locks and the commit list among the records so far.
-    pub(super) met: BackupReader,
+    pub(super) seen_locks: BackupReader,
 }
 
 impl<'a> Entries<'a> {
@@ -166,7 +166,7 @@ impl<'a> Entries<'a> {
     ) -> Result<Self, String> {
         let records = Records::open(files, shard)?;
         let committed = reader.committed_locks(shard, prefix);
-        Ok(Self { shard, prefix, records, committed, stored: None, met: BackupReader::default() })
+        Ok(Self { shard, prefix, records, committed, stored: None, seen_locks: BackupReader::default() })
     }
 
     /// `None` means that the whole shard is read and proven.
@@ -192,7 +192,7 @@ impl<'a> Entries<'a> {
 
     fn decode(&mut self, key: &Bytes, record: Bytes) -> Result<Option<BackupEntry>, CodecError> {
         if key.first() != Some(&SPACE_ENTRIES) {
-            return self.met.collect_record(self.shard, key, record).map(|()| None);
+            return self.seen_locks.collect_record(self.shard, key, record).map(|()| None);
         }
         let name = self.shard.own_key(SPACE_ENTRIES, key);
         let Some(name) = name.filter(|name| name.starts_with(self.prefix)) else { return Ok(None) };
@@ -268,7 +268,7 @@ impl Records {
 pub struct FileHashVerifier {
     hasher: XxHash3_128,
     /// Bytes that the hash covers and that are still to come.
-    left: u64,
+    remaining_bytes: u64,
     end: Vec<u8>,
     hash: u128,
 }
@@ -279,7 +279,7 @@ impl FileHashVerifier {
     pub fn new(file: &FileDescription) -> Self {
         Self {
             hasher: XxHash3_128::new(),
-            left: file.bytes.saturating_sub(HASH_BYTES as u64),
+            remaining_bytes: file.bytes.saturating_sub(HASH_BYTES as u64),
             end: Vec::new(),
             hash: file.hash,
         }
@@ -287,9 +287,9 @@ impl FileHashVerifier {
 
     /// Takes the next piece.
     pub fn update(&mut self, piece: &[u8]) {
-        let (covered, end) = piece.split_at(self.left.min(piece.len() as u64) as usize);
+        let (covered, end) = piece.split_at(self.remaining_bytes.min(piece.len() as u64) as usize);
         self.hasher.write(covered);
-        self.left -= covered.len() as u64;
+        self.remaining_bytes -= covered.len() as u64;
         self.end.extend_from_slice(end);
     }
 

@@ -395,7 +395,7 @@ pub enum CheckpointEvent {
         staging: StagingId,
         /// Numbers of the files that are missing or incomplete, ascending, each with the offset of its first missing
         /// byte.
-        lacking: Vec<(u32, u64)>,
+        missing: Vec<(u32, u64)>,
     },
     /// The staging directory can't be made, or its content is wrong. It was removed.
     StageFailed {

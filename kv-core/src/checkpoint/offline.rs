@@ -28,7 +28,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CheckpointVerification {
     /// The newest of which all files are whole.
-    pub whole: Option<Footer>,
+    pub newest_intact: Option<Footer>,
     /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
     pub corrupt: Vec<String>,
     /// Whether a checkpoint lies above the log's end. Then the disk has lost synced entries.
@@ -72,13 +72,13 @@ pub fn verify_checkpoints(
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
     let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
 
-    let mut whole = None;
+    let mut newest_intact = None;
     let mut corrupt = Vec::new();
     let mut skipped = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
         let Err(CorruptFile(reason)) = verify_files(files, place, &names, read) else {
-            whole = Some(chain.footer);
+            newest_intact = Some(chain.footer);
             break;
         };
         let Some(newest) = names.last() else { continue };
@@ -86,13 +86,13 @@ pub fn verify_checkpoints(
         corrupt.push(format!("{place}/{newest}"));
     }
 
-    let reached = whole.as_ref().map(|footer| footer.header.index);
+    let reached = newest_intact.as_ref().map(|footer| footer.header.index);
     for (place, content) in contents {
         skipped.extend(describe_gaps(files, place, &content, reached)?);
         skipped
             .extend(content.corrupt.into_iter().map(|CorruptFile(reason)| format!("{reason} (the file is damaged)")));
     }
-    Ok(CheckpointVerification { whole, corrupt, is_log_truncated, skipped })
+    Ok(CheckpointVerification { newest_intact, corrupt, is_log_truncated, skipped })
 }
 
 /// Describes the checkpoints above `reached` that lack a file.

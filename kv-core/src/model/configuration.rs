@@ -154,10 +154,10 @@ impl ConfigurationChange {
 }
 
 impl Configuration {
-    /// Whether `is_such` holds for a majority of the voters; in a joint configuration, for a majority of each half.
+    /// Whether `predicate` holds for a majority of the voters; in a joint configuration, for a majority of each half.
     #[must_use]
-    pub fn is_majority(&self, is_such: impl Fn(ReplicaId) -> bool) -> bool {
-        let holds = |half: &[ReplicaId]| half.iter().filter(|replica| is_such(**replica)).count() > half.len() / 2;
+    pub fn is_majority(&self, predicate: impl Fn(ReplicaId) -> bool) -> bool {
+        let holds = |half: &[ReplicaId]| half.iter().filter(|replica| predicate(**replica)).count() > half.len() / 2;
         holds(&self.voters) && (self.voters_outgoing.is_empty() || holds(&self.voters_outgoing))
     }
 

@@ -80,7 +80,7 @@ use crate::{
     },
 };
 pub use crate::{
-    replica::{Role, ShardStatus, consensus::FollowerStatus, requests::OWN_COMMANDS_MAX},
+    replica::{Role, ShardStatus, consensus::FollowerStatus, requests::INTERNAL_COMMANDS_MAX},
     turn::AppliedEntry,
 };
 

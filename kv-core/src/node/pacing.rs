@@ -37,7 +37,7 @@ const WAIT_MICROS_MAX: u64 = 400_000;
 /// Writes are admitted at the rate that would use up the room in this time.
 const HORIZON_MICROS: u64 = 400_000;
 /// A write of more bytes is long.
-const SHORT_BYTES_MAX: usize = 8 * 1024;
+const SMALL_WRITE_BYTES_MAX: usize = 8 * 1024;
 /// For so many ticks after a bulk write, the node expects more of them. That outlasts the pause of a refused client.
 const BULK_TICKS: u64 = 100;
 
@@ -47,7 +47,7 @@ pub(super) struct Pacer {
     ordinary: Lane,
     bulk: Lane,
     /// Bytes of short writes that no long write has matched yet, up to the size of the longest.
-    short_bytes: usize,
+    small_write_bytes: usize,
     bulk_ticks_left: u64,
     /// Whether a tick or a checkpoint may have made room since the last look.
     may_have_budget: bool,
@@ -87,7 +87,7 @@ impl Default for Pacer {
         Self {
             ordinary: Lane::new(WriteClass::Ordinary),
             bulk: Lane::new(WriteClass::Bulk),
-            short_bytes: 0,
+            small_write_bytes: 0,
             bulk_ticks_left: 0,
             may_have_budget: false,
             delayed_writes: 0,
@@ -121,11 +121,11 @@ impl Pacer {
 
     #[inline]
     fn classify(&mut self, bytes: usize) -> WriteClass {
-        if bytes <= SHORT_BYTES_MAX {
-            self.short_bytes = (self.short_bytes + bytes).min(TRANSACTION_BYTES_MAX);
+        if bytes <= SMALL_WRITE_BYTES_MAX {
+            self.small_write_bytes = (self.small_write_bytes + bytes).min(TRANSACTION_BYTES_MAX);
             WriteClass::Ordinary
-        } else if let Some(left) = self.short_bytes.checked_sub(bytes.min(TRANSACTION_BYTES_MAX)) {
-            self.short_bytes = left;
+        } else if let Some(left) = self.small_write_bytes.checked_sub(bytes.min(TRANSACTION_BYTES_MAX)) {
+            self.small_write_bytes = left;
             WriteClass::Ordinary
         } else {
             self.bulk_ticks_left = BULK_TICKS;

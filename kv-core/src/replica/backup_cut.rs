@@ -22,7 +22,7 @@ use crate::{
 /// Before and after the hold, a leader proposes no marks of its own for so many microseconds after the last step.
 const PAUSE_MICROS: u64 = 30_000_000;
 /// A pause that has lasted so long ends when the node needs checkpoints to take writes.
-const PRESSED_PAUSE_MICROS: u64 = 10_000_000;
+const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
 /// The backup in which a leader takes part.
 pub(super) struct LeaderBackup {
@@ -182,9 +182,9 @@ impl Replica {
         };
 
         // A backup gives way to writes. Its pause keeps back the checkpoints that free memtables and log.
-        let is_pressed = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
-        let holds_up_writes = is_pressed && cx.steady.micros_since(backup.since) >= PRESSED_PAUSE_MICROS;
-        if cx.steady >= backup.until || holds_up_writes || machine.marks.is_unconfirmed_full() {
+        let is_under_pressure = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
+        let blocks_writes = is_under_pressure && cx.steady.micros_since(backup.since) >= PAUSE_UNDER_PRESSURE_MICROS;
+        if cx.steady >= backup.until || blocks_writes || machine.marks.is_unconfirmed_full() {
             return self.end_backup("the cut took too long; disks or links are slow, or writes are too many", cx);
         }
 

@@ -95,7 +95,7 @@ impl Replica {
             CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
             CheckpointEvent::NoSpace { table, header, .. } => machine.checkpoint_out_of_space(table, header),
             CheckpointEvent::Confirmed { index, .. } => machine.confirmation_persisted(index, consensus, cx),
-            CheckpointEvent::Staged { staging, lacking, .. } => machine.receiver.staged(staging, &lacking, cx),
+            CheckpointEvent::Staged { staging, missing, .. } => machine.receiver.staged(staging, &missing, cx),
             CheckpointEvent::VerifiedPart { staging, bytes, .. } => machine.receiver.verified_part(staging, bytes, cx),
             CheckpointEvent::StageFailed { staging, .. } => machine.receiver.stage_failed(staging, consensus, cx),
             CheckpointEvent::PieceWritten { staging, file, next_offset, .. } => {

@@ -66,7 +66,7 @@ pub(crate) struct Replica {
     consensus: Consensus,
     machine: Machine,
     requests: Requests,
-    search: expiry::ExpirySearch,
+    expiry_search: expiry::ExpirySearch,
     cut: Option<Box<cut::LeaderCut>>,
     backup: Option<Box<backup_cut::LeaderBackup>>,
     /// The size of the newest checkpoint.
@@ -96,7 +96,7 @@ impl Replica {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
             machine: Machine::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
-            search: expiry::ExpirySearch::default(),
+            expiry_search: expiry::ExpirySearch::default(),
             cut: None,
             backup: None,
             size: ShardSize::default(),
@@ -161,7 +161,8 @@ impl Replica {
     }
 
     fn queue_due(&mut self, cx: &mut Context<'_>) {
-        let queued = expiry::queue_due(&mut self.search, &mut self.requests, &self.consensus, &mut self.machine, cx);
+        let queued =
+            expiry::queue_due(&mut self.expiry_search, &mut self.requests, &self.consensus, &mut self.machine, cx);
         self.handle_if_failed(queued, cx);
     }
 
@@ -172,7 +173,7 @@ impl Replica {
             (FetchPurpose::Apply, Lookup::Key(key)) => self.machine.fetched(key),
             (FetchPurpose::Apply, Lookup::Span(_)) => unreachable!("entries look up single keys"),
             (FetchPurpose::Expiry, _) => {
-                self.search.is_fetching = false;
+                self.expiry_search.is_fetching = false;
                 self.queue_due(cx);
             }
         }
@@ -199,7 +200,7 @@ impl Replica {
                 self.consensus.start_raft_transfer();
             }
 
-            if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
+            if self.expiry_search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
                 // A full expiry has left keys that are due. With one expiry a tick, the shard could fall behind for
                 // good.
                 point!(ExpiryContinued);
@@ -212,10 +213,10 @@ impl Replica {
                 self.propose(cx);
             }
 
-            let can_go_on = self.requests.can_begin_round(&self.consensus)
+            let can_continue = self.requests.can_begin_round(&self.consensus)
                 || self.requests.can_unblock(&self.machine)
                 || self.requests.has_message_for_watches(&self.consensus);
-            if !self.consensus.has_ready() && !can_go_on {
+            if !self.consensus.has_ready() && !can_continue {
                 break;
             }
         }

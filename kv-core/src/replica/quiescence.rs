@@ -17,9 +17,9 @@ use crate::{state::ShardState, turn::Context};
 pub(crate) struct Quiescence {
     pub(crate) heartbeats: HeartbeatProxy,
     /// Checks for due checkpoints that were skipped while the replica is quiescent: one for each turn with ticks.
-    visits: u64,
+    skipped_checks: u64,
     /// The visit at which a checkpoint may be due.
-    visit_due: u64,
+    check_due: u64,
     /// Bytes of the replica's sessions.
     pub(crate) sessions_bytes: usize,
     /// Bytes of its log in memory.
@@ -29,8 +29,8 @@ pub(crate) struct Quiescence {
 impl Quiescence {
     /// A visit for checkpoints; false if the replica must be woken for it.
     pub(crate) fn skip_checkpoint_check(&mut self) -> bool {
-        let is_due = self.visits + 1 >= self.visit_due;
-        self.visits += u64::from(!is_due);
+        let is_due = self.skipped_checks + 1 >= self.check_due;
+        self.skipped_checks += u64::from(!is_due);
         !is_due
     }
 }
@@ -64,11 +64,11 @@ impl Replica {
         if must_stay_awake || !self.has_no_work(cx) {
             return None;
         }
-        let visit_due = self.machine.quiesce(&self.consensus, cx)?;
+        let check_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
         let heartbeats = HeartbeatProxy::for_quiescent(&self.consensus, cx)?;
         let log_bytes = self.log_bytes();
-        Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
+        Some(Quiescence { heartbeats, skipped_checks: 0, check_due, sessions_bytes, log_bytes })
     }
 
     /// Gives the replica the ticks and heartbeats that were taken in its place.
@@ -76,6 +76,6 @@ impl Replica {
         debug_assert!(self.requests.is_idle(), "a request wakes a quiescent replica before it waits there");
         missed.heartbeats.replay(&mut self.consensus);
         self.requests.advance_ticks(missed.heartbeats.ticks());
-        self.machine.advance_ticks(missed.visits);
+        self.machine.advance_ticks(missed.skipped_checks);
     }
 }

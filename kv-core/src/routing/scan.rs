@@ -41,7 +41,7 @@ const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
 const FIRST_PAGE_ENTRIES: usize = 128;
 
 /// Most bytes of entries above their shard's share that a scan fetches before it needs them.
-const AHEAD_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
+const PREFETCH_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
 
 /// The arguments of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,7 +119,7 @@ pub struct ScanMerger {
     left: u64,
     /// Entries that the shards are asked for together.
     page_entries: usize,
-    ahead_bytes: usize,
+    prefetch_bytes: usize,
     /// Ascending by arc.
     parts: Vec<Part>,
 }
@@ -145,7 +145,7 @@ impl ScanMerger {
         let parts = arcs.into_iter().map(|arc| Part::new(arc, range.clone())).collect();
         let left = limit.unwrap_or(u64::MAX);
         let page_entries = if left > 2 * PAGE_ENTRIES_MAX as u64 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES_MAX };
-        Self { reverse, keys_only, left, page_entries, ahead_bytes: AHEAD_BYTES_MAX, parts }
+        Self { reverse, keys_only, left, page_entries, prefetch_bytes: PREFETCH_BYTES_MAX, parts }
     }
 
     /// Reads only the keys at these positions. It must come before the first request.
@@ -161,7 +161,7 @@ impl ScanMerger {
     /// Fetches at most so many bytes of long entries before it needs them.
     #[must_use]
     pub fn with_prefetch_bytes(self, bytes: usize) -> Self {
-        Self { ahead_bytes: bytes.min(AHEAD_BYTES_MAX), ..self }
+        Self { prefetch_bytes: bytes.min(PREFETCH_BYTES_MAX), ..self }
     }
 
     /// Whether all entries were given out.
@@ -219,7 +219,7 @@ impl ScanMerger {
         let mut bytes: usize = held().map(Found::bytes).filter(|bytes| *bytes > share_bytes).sum();
         let fitting = long.iter().take_while(|(part, _)| {
             bytes += part.left_out;
-            bytes <= self.ahead_bytes
+            bytes <= self.prefetch_bytes
         });
         long.truncate(fitting.count().max(usize::from(is_needed)));
         long
@@ -423,7 +423,7 @@ mod tests {
         fn long_values_in_many_shards_come_in_order_and_in_little_memory(
             sizes in proptest::collection::vec(proptest::sample::select(&[9, 30_000, 300_000, VALUE_BYTES_MAX][..]), 0..150),
             reverse: bool,
-            ahead in 0..=AHEAD_BYTES_MAX,
+            ahead in 0..=PREFETCH_BYTES_MAX,
         ) {
             let zeros = Bytes::from(vec![0; VALUE_BYTES_MAX]);
             let found = |(number, bytes)| {

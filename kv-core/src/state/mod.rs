@@ -41,12 +41,13 @@ use self::{
     entries::deadlines::Deadlines,
     memtable::{FrozenMemtable, tables::Memtables},
     meta::shard::MetaShard,
-    record::{SPACE_LISTED, SPACE_LOCKS, StateHeader},
+    record::{SPACE_COMMIT_LIST, SPACE_LOCKS, StateHeader},
     sessions::{SessionBounds, Sessions},
     transactions::locks::Locks,
 };
 pub use self::{
-    entries::deadlines::NOTE_MICROS, memtable::tables::Tree, record::token_state::TokenState, sessions::Session,
+    entries::deadlines::TIME_RECORD_INTERVAL_MICROS_MAX, memtable::tables::Tree, record::token_state::TokenState,
+    sessions::Session,
 };
 use crate::model::{
     codec::CodecError,
@@ -100,7 +101,7 @@ impl ShardState {
         // The files keep the records of a dropped child until the next base merge, but those are no part of the state.
         for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
-                Some(&(SPACE_LOCKS | SPACE_LISTED)) => locks.restore(&key, encoded)?,
+                Some(&(SPACE_LOCKS | SPACE_COMMIT_LIST)) => locks.restore(&key, encoded)?,
                 _ => meta.restore(&key, encoded)?,
             }
         }

@@ -33,25 +33,25 @@ impl ShardState {
     /// Calls `note` with the key of each record that these commands may read from the tree. Returns whether those records
     /// may name further ones.
     #[inline]
-    pub(crate) fn missing_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) -> bool {
+    pub(crate) fn missing_records(&self, commands: &[Command], mut on_key: impl FnMut(RecordKey)) -> bool {
         let mut may_compute = false;
         for command in commands.iter().filter(|command| !is_plain_put(command)) {
             may_compute |= command.topic_command().is_some() || matches!(command, Command::Expire(_));
             self.keys_read_by(command, |key| {
                 let record_key = entry_key(key);
                 if !self.memtables.has(&record_key) {
-                    note(record_key);
+                    on_key(record_key);
                 }
             });
         }
 
         // A command on a topic computes further keys from the records that it reads, so only a trial run finds those.
-        may_compute && self.missing_topic_records(commands, &mut note)
+        may_compute && self.missing_topic_records(commands, &mut on_key)
     }
 
     /// The same for the keys that are computed from heads and groups. Returns whether any is lacking.
     #[inline(never)]
-    fn missing_topic_records(&self, commands: &[Command], note: &mut dyn FnMut(RecordKey)) -> bool {
+    fn missing_topic_records(&self, commands: &[Command], on_key: &mut dyn FnMut(RecordKey)) -> bool {
         // The entry may set the time and raise the level before its commands on topics run.
         let mut moment = self.header.moment();
         let mut partitions = BTreeMap::<Partition, (Vec<_>, Vec<_>)>::new();
@@ -75,11 +75,11 @@ impl ShardState {
 
         // The trial runs on what is in memory. It notes a lacking record and takes it for absent, so further keys may
         // show up once that record is gathered.
-        let mut is_lacking = false;
+        let mut is_missing = false;
         let mut lookup = |key: &Key| {
             let record = self.memtables.get_in_memory(&entry_key(key)).unwrap_or_else(|| {
-                is_lacking = true;
-                note(entry_key(key));
+                is_missing = true;
+                on_key(entry_key(key));
                 None
             });
             let entry = decode_record(record?).ok()?.entry;
@@ -93,7 +93,7 @@ impl ShardState {
         for (partition, (actions, expired)) in &partitions {
             prefetch_keys(partition, actions, expired, moment, &mut lookup);
         }
-        is_lacking
+        is_missing
     }
 
     /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
@@ -109,22 +109,25 @@ impl ShardState {
     }
 
     #[inline(never)]
-    fn keys_read_by(&self, command: &Command, mut note: impl FnMut(&Key)) {
+    fn keys_read_by(&self, command: &Command, mut on_key: impl FnMut(&Key)) {
         match command {
-            Command::Write(write) => note(&write.key),
+            Command::Write(write) => on_key(&write.key),
             Command::Transact(transaction) | Command::Restore(_, transaction) => {
-                keys_read_in(transaction).for_each(note)
+                keys_read_in(transaction).for_each(on_key)
             }
-            Command::Expire(due) => due.iter().for_each(|(_, key)| note(key)),
+            Command::Expire(due) => due.iter().for_each(|(_, key)| on_key(key)),
             Command::Step(step) => match &**step {
                 Step::Finish(locks) => {
                     let committed = locks.iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
                     let reads =
                         |lock: &&KeyLock| !matches!(lock.intent, Intent::Keep | Intent::Put(_, Lifetime::Forever));
-                    committed.filter_map(|(id, _)| self.locks.get(*id)).filter(reads).for_each(|lock| note(&lock.key));
+                    committed
+                        .filter_map(|(id, _)| self.locks.get(*id))
+                        .filter(reads)
+                        .for_each(|lock| on_key(&lock.key));
                 }
                 step => {
-                    step.transaction().into_iter().flat_map(keys_read_in).filter(|key| self.owns(key)).for_each(note)
+                    step.transaction().into_iter().flat_map(keys_read_in).filter(|key| self.owns(key)).for_each(on_key)
                 }
             },
             _ => {}

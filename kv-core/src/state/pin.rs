@@ -48,7 +48,7 @@ pub struct Pin {
     /// The locks of committed transactions whose writes are not in the memtables yet.
     committed: Vec<KeyLock>,
     /// The shard's commit list, until the pin is settled.
-    pub(crate) listed: Vec<(Position, LockId)>,
+    pub(crate) commit_list: Vec<(Position, LockId)>,
 }
 
 impl ShardState {
@@ -68,7 +68,7 @@ impl ShardState {
             extract: None,
             in_doubt,
             committed: Vec::new(),
-            listed: self.commit_list().collect(),
+            commit_list: self.commit_list().collect(),
         }
     }
 
@@ -139,7 +139,7 @@ impl Pin {
     pub(crate) fn settle(&mut self, committed: &BTreeSet<LockId>) {
         let locks = std::mem::take(&mut self.in_doubt);
         self.committed.extend(locks.into_iter().filter(|lock| committed.contains(&lock.id())));
-        self.listed = Vec::new();
+        self.commit_list = Vec::new();
     }
 
     /// Whether [`Self::write_next_lock`] must be called before any read.

@@ -156,7 +156,7 @@ impl ShardState {
     /// The shards whose preferred leader an operator has chosen, as recorded in the meta shard.
     #[must_use]
     pub fn chosen_leaders(&self) -> &BTreeSet<ShardId> {
-        &self.meta.cluster.chosen
+        &self.meta.cluster.chosen_leaders
     }
 
     /// The nodes of the cluster, as recorded in the meta shard.

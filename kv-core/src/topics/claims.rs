@@ -29,7 +29,7 @@ struct GroupChange<'a> {
 
 impl Draft<'_> {
     pub(super) fn claim(&mut self, name: &Name, count: usize, visibility: Ttl) -> PlanResult<TopicResult> {
-        let moment = self.moment;
+        let moment = self.context;
         let mut change = self.change(name)?;
         self.dead_letter_exhausted(&mut change.group);
         self.end_expired_placeholder(&mut change);
@@ -56,8 +56,8 @@ impl Draft<'_> {
     fn dead_letter_exhausted(&self, group: &mut Group) {
         group.pending.retain(|pending| {
             // An untried delivery has not failed its last attempt: a restore, for one, may have cut that short.
-            let is_spared = self.moment.has_timers() && pending.is_untried();
-            let dies = pending.due <= self.moment.time
+            let is_spared = self.context.has_timers() && pending.is_untried();
+            let dies = pending.due <= self.context.time
                 && self.is_exhausted(pending)
                 && !is_spared
                 && group.dead.count() < DEAD_MAX;
@@ -75,8 +75,9 @@ impl Draft<'_> {
 
     /// The pending deliveries that a claim may take. Ordered by offset, a few that always fail would starve the others.
     fn due_in_order(&self, group: &Group) -> VecDeque<PendingDelivery> {
-        let mut due: Vec<_> = group.pending.iter().copied().filter(|pending| pending.due <= self.moment.time).collect();
-        if self.moment.has_timers() {
+        let mut due: Vec<_> =
+            group.pending.iter().copied().filter(|pending| pending.due <= self.context.time).collect();
+        if self.context.has_timers() {
             due.sort_by_key(|pending| pending.due);
         }
         due.into()
@@ -114,17 +115,17 @@ impl Draft<'_> {
     /// Whether a retry goes before a new message. The loser has the next turn.
     fn wins_turn(&mut self, name: &Name, retry: &PendingDelivery) -> bool {
         // A message that was given back untried has not had its turn yet.
-        if !self.moment.has_timers() || retry.is_untried() {
+        if !self.context.has_timers() || retry.is_untried() {
             return true;
         }
-        let turn = &mut self.extra.group_mut(name).is_turn_of_new;
+        let turn = &mut self.extra.group_mut(name).new_goes_first;
         *turn = !*turn;
         *turn
     }
 
     /// In an ordered topic: the pending delivery that a claim may take.
     fn next_in_order<'g>(&self, group: &'g Group) -> Option<&'g PendingDelivery> {
-        let now = self.moment.time;
+        let now = self.context.time;
         let is_busy = group.pending.iter().any(|pending| pending.is_running(now));
         group.pending.first().filter(|first| first.due <= now && !is_busy)
     }
@@ -133,14 +134,15 @@ impl Draft<'_> {
         if self.extra.is_ordered {
             return group.pending.is_empty();
         }
-        let can_evict = || group.pending.iter().any(|pending| !pending.is_running(self.moment.time));
-        group.pending.len() < PENDING_MAX || (self.moment.has_timers() && can_evict())
+        let can_evict = || group.pending.iter().any(|pending| !pending.is_running(self.context.time));
+        group.pending.len() < PENDING_MAX || (self.context.has_timers() && can_evict())
     }
 
     /// Makes a place among the pending deliveries, and returns the offset that has left. Of those that no consumer
     /// holds, the one that is due last waits in a timer.
     fn evict(&mut self, change: &mut GroupChange<'_>) -> PlanResult<u64> {
-        let idle = change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.moment.time));
+        let idle =
+            change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.context.time));
         let (at, _) = idle.max_by_key(|(_, pending)| pending.due).expect("a claim has seen a place for a new message");
         self.move_to_timer(change, at)
     }
@@ -154,7 +156,7 @@ impl Draft<'_> {
 
     /// About the number of offsets that claims would take now, or declare dead. It is 0 only if they would do neither.
     pub(super) fn claimable(&mut self, name: &Name, group: &Group) -> u64 {
-        let now = self.moment.time;
+        let now = self.context.time;
         // Only claims carry a search on.
         let new = self.count_listed_from(group.next) + u64::from(self.needs_search(group.next));
         if self.extra.is_ordered {
@@ -162,7 +164,7 @@ impl Draft<'_> {
         }
 
         // From level 4 on a claim can move idle deliveries into timers, so only running ones keep a new message out.
-        let taken = if self.moment.has_timers() {
+        let taken = if self.context.has_timers() {
             group.pending.iter().filter(|pending| pending.is_running(now)).count()
         } else {
             group.pending.len()
@@ -185,7 +187,7 @@ impl Draft<'_> {
             match verdict {
                 Verdict::Done => change.settled.push(change.group.pending.remove(at).offset),
                 Verdict::RetryAfter(retry_delay) => self.end_attempt(&mut change, at, retry_delay, false)?,
-                Verdict::Extend(time) => pending.due = self.moment.after(time),
+                Verdict::Extend(time) => pending.due = self.context.after(time),
                 Verdict::Release => {
                     let attempts = pending.attempts.saturating_sub(1);
                     *pending = PendingDelivery { offset, token: 0, due: LogTime(0), attempts };
@@ -232,7 +234,7 @@ impl Draft<'_> {
 
         let offset = group.pending[at].offset;
         match disposition {
-            Verdict::Extend(time) => group.pending[at].due = self.moment.after(time),
+            Verdict::Extend(time) => group.pending[at].due = self.context.after(time),
             // Only a skip takes the group further while a placeholder waits.
             _ if group.next > offset + 1 => change.settled.push(group.pending.remove(at).offset),
             _ => group.pending[at] = PendingDelivery { offset, token: 0, due: LogTime(0), attempts: 0 },
@@ -243,13 +245,13 @@ impl Draft<'_> {
     fn end_expired_placeholder(&self, change: &mut GroupChange<'_>) {
         let Some(at) = self.find_placeholder(&change.group) else { return };
         let placeholder = change.group.pending[at];
-        if !placeholder.is_running(self.moment.time) {
+        if !placeholder.is_running(self.context.time) {
             self.settle_placeholder(change, placeholder.token, Verdict::Release);
         }
     }
 
     fn find_placeholder(&self, group: &Group) -> Option<usize> {
-        if !self.extra.is_ordered || !self.moment.lists_retries() {
+        if !self.extra.is_ordered || !self.context.lists_retries() {
             return None;
         }
         group.pending.iter().position(PendingDelivery::is_placeholder)
@@ -272,11 +274,11 @@ impl Draft<'_> {
 
         let waiting = group.pending.iter().filter(|pending| pending.token == 0).count();
         group.pending[at].token = 0;
-        group.pending[at].due = self.moment.after(retry_delay);
+        group.pending[at].due = self.context.after(retry_delay);
 
         // Further retries wait in timers, so that they leave the record's places to new messages. An ordered topic
         // keeps its retry in the record, where it holds the later messages back.
-        if self.moment.has_timers() && !self.extra.is_ordered && waiting >= RETRIES_PENDING_MAX {
+        if self.context.has_timers() && !self.extra.is_ordered && waiting >= RETRIES_PENDING_MAX {
             self.move_to_timer(change, at)?;
         }
         Ok(())

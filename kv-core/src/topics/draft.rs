@@ -18,10 +18,10 @@ use crate::model::{
 };
 
 /// The key `clock` lasts at least so long, so that a busy partition seldom writes it.
-const CLOCK_MILLIS_LEAST: u64 = 60_000;
+const CLOCK_MILLIS_MIN: u64 = 60_000;
 
 /// A group with more pending deliveries forgets those whose messages are gone. One command can't fill the other places.
-pub const PENDING_CROWDED: usize = PENDING_MAX - 2 * OFFSETS_MAX;
+pub const PENDING_PRUNE_THRESHOLD: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 
 /// Reads the entry of a key.
 pub type Lookup<'a> = &'a mut dyn FnMut(&Key) -> Option<Entry>;
@@ -75,7 +75,7 @@ pub enum PlannedWrite {
 pub(super) struct Draft<'a> {
     pub(super) partition: &'a Partition,
     pub(super) lookup: Lookup<'a>,
-    pub(super) moment: Moment,
+    pub(super) context: Moment,
     pub(super) head: Head,
     pub(super) is_head_changed: bool,
     pub(super) extra: Extra,
@@ -97,7 +97,7 @@ impl<'a> Draft<'a> {
     pub(super) fn open(
         partition: &'a Partition,
         topic_id: u64,
-        moment: Moment,
+        context: Moment,
         lookup: Lookup<'a>,
     ) -> PlanResult<Self> {
         let head = Head::decode(lookup(partition.head()).ok_or(Refusal::NoTopic)?).map_err(|_| Refusal::Damaged)?;
@@ -105,26 +105,26 @@ impl<'a> Draft<'a> {
             return Err(Refusal::NoTopic);
         }
 
-        let stored = moment.has_timers().then(|| lookup(&partition.extra())).flatten();
+        let stored = context.has_timers().then(|| lookup(&partition.extra())).flatten();
         let extra = Extra::of_topic(head.topic_id, stored).map_err(|_| Refusal::Damaged)?;
-        let mut draft = Self::new(partition, head, extra, moment, lookup);
+        let mut draft = Self::new(partition, head, extra, context, lookup);
         draft.open_pages()?;
         Ok(draft)
     }
 
     /// A copy with another extra record, on which a step can be tried for its lookups.
     pub(super) fn trial(&mut self, extra: Extra) -> Draft<'_> {
-        let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.moment, self.lookup);
+        let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.context, self.lookup);
         trial.pages = self.pages.clone();
         trial.groups = self.groups.clone();
         trial
     }
 
-    fn new(partition: &'a Partition, head: Head, extra: Extra, moment: Moment, lookup: Lookup<'a>) -> Self {
+    fn new(partition: &'a Partition, head: Head, extra: Extra, context: Moment, lookup: Lookup<'a>) -> Self {
         Self {
             partition,
             lookup,
-            moment,
+            context,
             head,
             is_head_changed: false,
             old_extra: extra.clone(),
@@ -164,8 +164,8 @@ impl<'a> Draft<'a> {
         // is next read.
         let mut group = read_group(self.partition, &self.head, name, self.lookup)?;
         let stored = &self.head.stored;
-        group.pending.retain(|pending| pending.is_running(self.moment.time) || stored.contains(pending.offset));
-        if self.moment.lists_retries() && !self.extra.is_ordered && group.pending.len() > PENDING_CROWDED {
+        group.pending.retain(|pending| pending.is_running(self.context.time) || stored.contains(pending.offset));
+        if self.context.lists_retries() && !self.extra.is_ordered && group.pending.len() > PENDING_PRUNE_THRESHOLD {
             group.pending.retain(|pending| stored.contains(pending.offset));
         }
         for dropped in group.dead.from(0).filter(|offset| !stored.contains(*offset)).collect::<Vec<_>>() {
@@ -183,7 +183,7 @@ impl<'a> Draft<'a> {
         let mut groups = Vec::new();
         for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
             groups.push(match self.groups.iter().find(|(changed, _)| changed == name) {
-                Some((_, group)) if self.moment.lists_retries() => group.clone(),
+                Some((_, group)) if self.context.lists_retries() => group.clone(),
                 _ => read_group(self.partition, &self.head, name, self.lookup)?,
             });
         }
@@ -239,7 +239,7 @@ impl<'a> Draft<'a> {
         let pin = self.pin(offset)?;
         if pin.retries == 0 {
             self.delete(offset);
-        } else if !self.moment.lists_retries() {
+        } else if !self.context.lists_retries() {
             self.park(offset, pin);
         }
         Ok(())
@@ -277,14 +277,14 @@ impl<'a> Draft<'a> {
     /// that time only while a key has a deadline.
     pub(super) fn clock_for<'g>(&mut self, groups: impl Iterator<Item = &'g Group>) -> Option<PlannedWrite> {
         let last = groups.flat_map(|group| &group.pending).map(|pending| pending.due).max()?;
-        if last <= self.moment.time {
+        if last <= self.context.time {
             return None;
         }
 
         // A key that exists is left alone. When it expires, `take_expired` sets it again if a delivery is still to come
         // due.
         let key = self.partition.clock();
-        let ttl = Ttl::clamped(self.moment.until(last).millis().max(CLOCK_MILLIS_LEAST));
+        let ttl = Ttl::clamped(self.context.until(last).millis().max(CLOCK_MILLIS_MIN));
         (self.lookup)(&key).is_none().then(|| PlannedWrite::Put(key, Value::default(), Some(ttl)))
     }
 
@@ -297,13 +297,13 @@ impl<'a> Draft<'a> {
         let mut writes = Vec::with_capacity(groups.len() + self.writes.len() + 1);
 
         // Groups come first, because each record names its own revision.
-        for (revision, (name, group)) in (self.moment.revision.0..).zip(&groups) {
+        for (revision, (name, group)) in (self.context.revision.0..).zip(&groups) {
             writes
                 .push(PlannedWrite::PutGroup(self.partition.group(name), value_of(group.encode(Revision(revision)))?));
         }
         writes.append(&mut self.writes);
 
-        if self.moment.has_timers() {
+        if self.context.has_timers() {
             writes.extend(self.clock_for(groups.iter().map(|(_, group)| group)));
         }
         for (offset, pin) in &self.pins {

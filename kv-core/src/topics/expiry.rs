@@ -64,10 +64,10 @@ impl ExpiredKey {
 pub fn after_expiry(
     partition: &Partition,
     expired: &[ExpiredKey],
-    moment: Moment,
+    context: Moment,
     lookup: Lookup<'_>,
 ) -> Vec<PlannedWrite> {
-    let planned = Draft::open(partition, 0, moment, lookup).and_then(|draft| draft.take_expired(expired));
+    let planned = Draft::open(partition, 0, context, lookup).and_then(|draft| draft.take_expired(expired));
 
     // An expiry can't be refused: its keys are deleted already. If the partition is missing or damaged, its timers are
     // set again, so that their messages are not lost.

@@ -34,7 +34,7 @@ pub(super) struct Pages {
 impl Draft<'_> {
     /// Reads the index, if the partition can have one.
     pub(super) fn open_pages(&mut self) -> PlanResult<()> {
-        if !self.moment.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
+        if !self.context.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
             return Ok(());
         }
         let index: Index = self.read(&self.partition.index())?.unwrap_or_default();
@@ -90,7 +90,7 @@ impl Draft<'_> {
     /// Notes that the head may have gained a range at this offset.
     pub(super) fn record_scattered(&mut self, offset: u64) {
         // Without retries only pending and dead messages are scattered, and those must stay in the head.
-        if self.moment.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
+        if self.context.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
             // The page is read now, so that the trial runs of `lookups` name it.
             self.page_of(offset);
             self.pages.scattered.insert(Page::number_of(offset));

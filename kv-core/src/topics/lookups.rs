@@ -23,29 +23,29 @@ pub fn prefetch_keys(
     partition: &Partition,
     actions: &[&TopicAction],
     expired: &[KeyKind],
-    moment: Moment,
+    context: Moment,
     lookup: Lookup<'_>,
 ) {
     // An expiry reads these keys even if the head is damaged.
-    moment.has_timers().then(|| lookup(&partition.extra()));
-    if moment.lists_retries() && !expired.is_empty() {
+    context.has_timers().then(|| lookup(&partition.extra()));
+    if context.lists_retries() && !expired.is_empty() {
         lookup(&partition.index());
     }
 
     // The entry may create the head before its commands run, so a partition without one counts as new.
     let mut lookup = |key: &Key| lookup(key).or_else(|| (key == partition.head()).then(new_head)?);
-    let Ok(draft) = Draft::open(partition, 0, moment, &mut lookup) else { return };
+    let Ok(draft) = Draft::open(partition, 0, context, &mut lookup) else { return };
     let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
     let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };
     lookups.has_pins = lookups.draft.extra.retries > 0 || !lookups.draft.pages.index.pages.is_empty();
 
     lookups.prefetch_actions();
-    if moment.has_timers() {
+    if context.has_timers() {
         lookups.prefetch_groups();
         lookups.prefetch_expired(expired);
     }
     lookups.prefetch_offsets(expired.len());
-    if moment.lists_retries() {
+    if context.lists_retries() {
         lookups.prefetch_pages();
         lookups.prefetch_search(expired.len());
     }
@@ -79,7 +79,7 @@ impl Lookups<'_> {
     /// The keys that the commands name.
     fn prefetch_actions(&mut self) {
         let partition = self.draft.partition;
-        let has_timers = self.draft.moment.has_timers();
+        let has_timers = self.draft.context.has_timers();
         let fails = |action: &&TopicAction| match action {
             TopicAction::Ack(_, settlements) => {
                 settlements.iter().any(|settlement| matches!(settlement.verdict, Verdict::RetryAfter(_)))
@@ -167,7 +167,7 @@ impl Lookups<'_> {
         }
 
         let group = entry.and_then(|entry| Group::decode(entry).ok()).unwrap_or_default();
-        let idle = group.pending.iter().filter(|pending| !pending.is_running(self.draft.moment.time));
+        let idle = group.pending.iter().filter(|pending| !pending.is_running(self.draft.context.time));
         self.offsets.extend(idle.map(|pending| pending.offset));
         self.has_pins |= !self.offsets.is_empty();
     }
@@ -193,7 +193,7 @@ impl Lookups<'_> {
 
     /// The messages and pins of [`Self::offsets`], and the groups that decide about them.
     fn prefetch_offsets(&mut self, expired: usize) {
-        let Draft { partition, lookup, head, moment, pages, .. } = &mut self.draft;
+        let Draft { partition, lookup, head, context, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
         if is_needed {
             for offset in &self.offsets {
@@ -206,7 +206,7 @@ impl Lookups<'_> {
                 }
             }
         }
-        if is_needed || (expired > 0 && moment.has_timers()) {
+        if is_needed || (expired > 0 && context.has_timers()) {
             head.groups.iter().for_each(|group| drop(lookup(&partition.group(group))));
         }
     }

@@ -23,7 +23,7 @@ mod tests;
 pub(crate) use self::tail::Tail;
 pub use self::{
     availability::Availability,
-    draft::{Lookup, Moment, PENDING_CROWDED, PlannedWrite},
+    draft::{Lookup, Moment, PENDING_PRUNE_THRESHOLD, PlannedWrite},
     expiry::{ExpiredKey, after_expiry},
     lookups::prefetch_keys,
     retries::RETRIES_PENDING_MAX,

@@ -69,7 +69,7 @@ impl Draft<'_> {
     }
 
     fn next_to_search(&self) -> Option<u64> {
-        if self.extra.parked.count == 0 || !self.moment.lists_retries() {
+        if self.extra.parked.count == 0 || !self.context.lists_retries() {
             return None;
         }
         self.head.stored.last_absent_below(self.pages.index.searched.unwrap_or(self.head.next))

@@ -48,7 +48,7 @@ impl Draft<'_> {
 
         let timer = Timer::Retry(Retry { group_id: group.returns.group_id, offset, attempts });
         let slot = Slot::Timer { number: self.extra.next_number(), bytes: 0 };
-        self.put(self.partition.slot(slot), &timer, Some(self.moment.until(due)));
+        self.put(self.partition.slot(slot), &timer, Some(self.context.until(due)));
         Ok(())
     }
 
@@ -63,7 +63,7 @@ impl Draft<'_> {
         // have waited longer.
         if extra.returns.count() == 0 {
             let mut group = self.group(&name)?;
-            let has_place = return_capacity(&group, self.moment.time) > 0;
+            let has_place = return_capacity(&group, self.context.time) > 0;
             if has_place {
                 self.requeue(&mut group, retry)?;
             }
@@ -86,7 +86,7 @@ impl Draft<'_> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
         }
-        for _ in 0..returns_per_command(count).min(return_capacity(group, self.moment.time)) {
+        for _ in 0..returns_per_command(count).min(return_capacity(group, self.context.time)) {
             let Some(slot) = self.extra.group_mut(name).returns.pop() else { break };
             if let Some(retry) = self.take_entry(slot)? {
                 self.requeue(group, retry)?;
@@ -163,14 +163,14 @@ impl Draft<'_> {
 
         // After a rewind the group may have the offset again, or have it yet to come.
         if group.has_settled(offset) && self.move_into_head(offset) {
-            group.set(PendingDelivery { offset, token: 0, due: self.moment.time, attempts });
+            group.set(PendingDelivery { offset, token: 0, due: self.context.time, attempts });
         }
         Ok(())
     }
 
     /// Ends a retry that nobody wants. Returns whether it has deleted a parked message, as only level 4 does.
     fn drop_retry(&mut self, retry: Retry) -> PlanResult<bool> {
-        if self.moment.lists_retries() {
+        if self.context.lists_retries() {
             self.unpark(retry.offset)?;
             self.unpin(retry)?;
             self.unpinned.push(retry.offset);

@@ -24,8 +24,8 @@ pub struct Plan {
 
 impl TopicCommand {
     /// Plans the command.
-    pub fn plan(&self, moment: Moment, lookup: Lookup<'_>) -> Plan {
-        let planned = match (Draft::open(&self.partition, self.topic_id, moment, lookup), &self.action) {
+    pub fn plan(&self, context: Moment, lookup: Lookup<'_>) -> Plan {
+        let planned = match (Draft::open(&self.partition, self.topic_id, context, lookup), &self.action) {
             // A damaged topic can be deleted too.
             (Ok(_) | Err(Refusal::Damaged), TopicAction::Close) => Ok(Plan {
                 writes: vec![PlannedWrite::Delete(self.partition.head().clone())],
@@ -83,14 +83,14 @@ impl Draft<'_> {
                 self.head.groups.retain(|other| other != group);
                 self.begin_sweep();
                 self.writes.push(PlannedWrite::Delete(self.partition.group(group)));
-                if self.moment.has_timers() {
+                if self.context.has_timers() {
                     self.writes.push(PlannedWrite::Delete(self.partition.reasons(group)));
                     self.extra.retire(group);
                 }
             }
             TopicAction::Configure(limits) => {
                 // From level 5 on a sweep steps over every waiting retry, so none begins without need.
-                if !self.moment.lists_retries() || (limits.is_queue && !self.head.limits.is_queue) {
+                if !self.context.lists_retries() || (limits.is_queue && !self.head.limits.is_queue) {
                     self.begin_sweep();
                 }
                 self.head.limits = *limits;
@@ -137,7 +137,7 @@ impl Draft<'_> {
 
         // If the sweep has used up its deletions, more may be left, and the next command goes on.
         self.head.needs_sweep = self.deletions_left == 0;
-        self.pages.index.swept = if self.head.needs_sweep && self.moment.lists_retries() { next } else { 0 };
+        self.pages.index.swept = if self.head.needs_sweep && self.context.lists_retries() { next } else { 0 };
         self.is_head_changed = true;
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Draft<'_> {
             .pending
             .iter()
             .copied()
-            .find(|pending| pending.offset >= next && pending.is_running(self.moment.time));
+            .find(|pending| pending.offset >= next && pending.is_running(self.context.time));
 
         group.next = next;
         group.pending.retain(|pending| pending.offset < next);
@@ -189,7 +189,7 @@ impl Draft<'_> {
         // so the first message to come waits in the place of that delivery.
         if let Some(running) = running
             && self.extra.is_ordered
-            && self.moment.lists_retries()
+            && self.context.lists_retries()
         {
             let first = self.head.stored.from(next).next().unwrap_or(u64::MAX).min(running.offset);
             group.set(PendingDelivery { offset: first, attempts: 0, ..running });
@@ -208,7 +208,7 @@ impl Draft<'_> {
         group.next = end;
 
         let before = group.pending.len();
-        group.pending.retain(|pending| pending.offset >= offset || pending.is_running(self.moment.time));
+        group.pending.retain(|pending| pending.offset >= offset || pending.is_running(self.context.time));
         let skipped = waiting + (before - group.pending.len()) as u64;
         self.put_group(name, group);
 
@@ -228,7 +228,7 @@ impl Draft<'_> {
 
     /// Adds reasons, and forgets those of messages that are no longer dead.
     pub(super) fn write_reasons(&mut self, name: &Name, group: &Group, mut new: DeadLetterReasons) -> PlanResult<()> {
-        if !self.moment.has_timers() {
+        if !self.context.has_timers() {
             return Ok(());
         }
         let key = self.partition.reasons(name);

@@ -9,7 +9,7 @@ use crate::model::{
 };
 
 /// A tail has fewer bytes. The server sends so short an answer without reserving memory for it.
-const TAIL_BYTES_END: usize = 4 * 1024;
+const TAIL_BYTES_LIMIT: usize = 4 * 1024;
 
 /// All messages from an offset on.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Tail {
         for offset in from..head.next {
             let message = lookup(&partition.message(offset)).filter(|_| head.stored.contains(offset))?;
             bytes += message.value.as_bytes().len();
-            if bytes >= TAIL_BYTES_END {
+            if bytes >= TAIL_BYTES_LIMIT {
                 return None;
             }
             messages.push(message);

@@ -16,9 +16,9 @@ pub(crate) struct TurnBudget {
     /// Of records to order and to read for scans and watches.
     scan_bytes: usize,
     /// Lookups for clients' reads that have waited for the disk.
-    waits_of_reads: usize,
+    read_waits: usize,
     /// The same for entries and expiry.
-    waits_of_shards: usize,
+    shard_waits: usize,
     replicas: usize,
 }
 
@@ -46,12 +46,12 @@ impl TurnBudget {
 
     /// Whether a further lookup for a client's read may wait for the disk.
     pub(crate) fn take_read_wait(&mut self) -> bool {
-        take_wait(&mut self.waits_of_reads)
+        take_wait(&mut self.read_waits)
     }
 
     /// The same for an entry or for expiry.
     pub(crate) fn take_shard_wait(&mut self) -> bool {
-        take_wait(&mut self.waits_of_shards)
+        take_wait(&mut self.shard_waits)
     }
 
     pub(crate) fn may_apply(&self) -> bool {

@@ -10,7 +10,7 @@ const FAILURES_FOR_PROBATION: u32 = 3;
 /// Each further failure as a leader doubles the probation, at most this often.
 const DOUBLINGS_MAX: u32 = 4;
 /// The failures are forgotten when the peer has run for this many first probations beyond its present one.
-const FORGOTTEN_PROBATIONS: u64 = 10;
+const RESET_AFTER_PROBATIONS: u64 = 10;
 
 /// The recent failures of one peer.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ impl CrashLoop {
 
     pub(super) fn is_expired(&self, settings: &Settings) -> bool {
         let trusted_ticks = self.running_ticks.saturating_sub(self.probation_ticks(settings));
-        trusted_ticks / FORGOTTEN_PROBATIONS > settings.hand_over_pause_ticks
+        trusted_ticks / RESET_AFTER_PROBATIONS > settings.hand_over_pause_ticks
     }
 
     fn probation_ticks(&self, settings: &Settings) -> u64 {

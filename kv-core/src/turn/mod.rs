@@ -108,9 +108,9 @@ impl Context<'_> {
         let is_repair = self.map.row(shard).is_some_and(|row| row.replicas.iter().any(|place| is_lost(place.node)));
 
         let rate = self.settings.move_bytes_per_second;
-        let is_hurried = is_repair && (MOVE_BYTES_PER_SECOND_DEFAULT..REPAIR_BYTES_PER_SECOND).contains(&rate);
-        point!(RepairHurried if is_hurried);
-        if is_hurried { bytes.saturating_mul(rate).div_ceil(REPAIR_BYTES_PER_SECOND) } else { bytes }
+        let is_expedited = is_repair && (MOVE_BYTES_PER_SECOND_DEFAULT..REPAIR_BYTES_PER_SECOND).contains(&rate);
+        point!(RepairHurried if is_expedited);
+        if is_expedited { bytes.saturating_mul(rate).div_ceil(REPAIR_BYTES_PER_SECOND) } else { bytes }
     }
 
     pub(crate) fn notice(&mut self, notice: Notice) {

@@ -16,7 +16,7 @@ pub(crate) struct PeerHealth {
     /// The ticks since each peer's last message. A peer leaves the table when it has fallen silent.
     silent_ticks: BTreeMap<NodeId, u64>,
     /// The peer whose message was last noted in this tick. Messages come in runs, and only the first needs a lookup.
-    last_heard: Option<NodeId>,
+    last_sender: Option<NodeId>,
     lost: BTreeMap<NodeId, Loss>,
     /// The last ping of each peer that has lately sent one.
     pings: Vec<(NodeId, Ping)>,
@@ -46,8 +46,8 @@ impl PeerHealth {
     /// Notes a message of a peer.
     #[inline]
     pub(crate) fn record_contact(&mut self, peer: NodeId) {
-        if self.last_heard != Some(peer) {
-            self.last_heard = Some(peer);
+        if self.last_sender != Some(peer) {
+            self.last_sender = Some(peer);
             self.silent_ticks.insert(peer, 0);
             self.end_loss(peer, LossCause::Silence);
         }
@@ -86,7 +86,7 @@ impl PeerHealth {
     /// Counts a tick. Returns the peers that have now been silent for an election timeout.
     pub(crate) fn tick(&mut self, settings: &Settings) -> Vec<NodeId> {
         let election_ticks = settings.election_ticks;
-        self.last_heard = None;
+        self.last_sender = None;
         self.space.tick(election_ticks);
 
         // The time in which a peer is down proves nothing about it.

@@ -33,7 +33,7 @@ pub(crate) struct WritePressure {
     is_log_stalled: bool,
     /// The node keeps as many entries in memory as it may, until marks are confirmed. Other nodes keep as many, so a
     /// hand-over would not help.
-    is_kept_full: bool,
+    is_retained_log_full: bool,
     /// Bytes of the entries that no confirmed checkpoint covers, as of the last tick. Zero unless bulk writes come.
     unconfirmed_bytes: usize,
     /// Bytes that this node's leaders have proposed since its kept entries passed their bound.
@@ -128,7 +128,7 @@ impl WritePressure {
             }
         }
 
-        let is_unconfirmed_full = self.is_kept_full || shard.is_unconfirmed_full;
+        let is_unconfirmed_full = self.is_retained_log_full || shard.is_unconfirmed_full;
         if self.are_memtables_full() || self.is_log_full || shard.is_log_full || is_unconfirmed_full {
             point!(RefusedForTables if self.are_memtables_full());
             point!(RefusedForLogFiles if self.is_log_full);
@@ -153,7 +153,7 @@ impl WritePressure {
 
     /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_budget).
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
-        if self.is_kept_full {
+        if self.is_retained_log_full {
             return Some(0);
         }
         scarce_budget(self.tables_bytes, class.bound(settings.tables_bytes_max.saturating_sub(self.pinned_bytes)))
@@ -253,7 +253,7 @@ impl WritePressure {
         let reserve = unconfirmed_bytes.map_or(0, |_| bytes_max - WriteClass::Bulk.bound(bytes_max));
         let overdrawn = self.overdrawn_bytes.get().unwrap_or(0);
         self.overdrawn_bytes.set((bytes > bytes_max).then_some(overdrawn));
-        self.is_kept_full = bytes > bytes_max && overdrawn >= reserve;
+        self.is_retained_log_full = bytes > bytes_max && overdrawn >= reserve;
     }
 
     /// Charges a leader's new entry to the room for short writes, if the kept entries are past their bound.

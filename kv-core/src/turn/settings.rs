@@ -94,7 +94,7 @@ pub struct Settings {
 }
 
 /// Lower limit for reduced bounds, so that entries and answers with the longest value still fit.
-const SHRUNK_BYTES_LEAST: usize = 2 * 1024 * 1024;
+const SHRUNK_BYTES_MIN: usize = 2 * 1024 * 1024;
 
 /// The default of [`Settings::active_bytes_max`] and of [`Settings::kept_bytes_max`].
 const SHARD_BYTES_DEFAULT: usize = 16 * 1024 * 1024;
@@ -149,7 +149,7 @@ impl Settings {
     pub fn shrunk_to(self, thousandths: usize) -> Self {
         let usual = Self::default();
         let shrunk = |set: usize, usual: usize| {
-            if set == usual { shrunk_bytes(usual, thousandths).max(SHRUNK_BYTES_LEAST) } else { set }
+            if set == usual { shrunk_bytes(usual, thousandths).max(SHRUNK_BYTES_MIN) } else { set }
         };
         Self {
             active_bytes_max: shrunk(self.active_bytes_max, usual.active_bytes_max),
@@ -231,6 +231,6 @@ mod tests {
         assert_eq!((half.active_bytes_max, half.tables_bytes_max.div_ceil(1024 * 1024)), (4_000, 129));
         assert_eq!((half.session_bounds, half.log_bytes_max), (usual.session_bounds, usual.log_bytes_max));
         let none = usual.shrunk_to(0);
-        assert_eq!((none.uncommitted_bytes_max, none.tables_bytes_max), (SHRUNK_BYTES_LEAST, SHRUNK_BYTES_LEAST));
+        assert_eq!((none.uncommitted_bytes_max, none.tables_bytes_max), (SHRUNK_BYTES_MIN, SHRUNK_BYTES_MIN));
     }
 }

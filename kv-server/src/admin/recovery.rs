@@ -245,7 +245,7 @@ impl LeftCluster {
         self.directories.iter().map(move |(path, left)| LeftNode {
             node: left.node,
             path,
-            written: left.written,
+            written: left.last_written,
             peer_address: peer_address(left.node),
         })
     }

@@ -64,8 +64,8 @@ fn plain(text: &str) -> String {
 
 /// The position of a word, or else the word that is most like it.
 fn position<'a>(text: &str, words: &[&'a str]) -> Result<usize, &'a str> {
-    let likeness = |word: &&str| strsim::jaro_winkler(text, word);
-    let nearest = || words.iter().copied().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
+    let similarity = |word: &&str| strsim::jaro_winkler(text, word);
+    let nearest = || words.iter().copied().max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
     words.iter().position(|word| *word == text).ok_or_else(|| nearest().unwrap_or_default())
 }
 

@@ -6,7 +6,7 @@ use kv_core::types::NodeId;
 
 use super::{
     Config, Listeners,
-    memory_budget::{MEMORY_BYTES_LEAST, budget_bytes},
+    memory_budget::{MEMORY_BYTES_MIN, budget_bytes},
 };
 use crate::{
     disk::{HOST_MEMBERS_MAX, member_directory, stored_members},
@@ -56,9 +56,9 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
 /// Gives each member an equal part of the memory.
 fn divide_memory(host: Config, count: usize) -> Result<Config, Failure> {
     let bytes = host.memory_bytes.unwrap_or_else(|| budget_bytes(1));
-    if bytes / count < MEMORY_BYTES_LEAST {
+    if bytes / count < MEMORY_BYTES_MIN {
         return Err(config_error(format!(
-            "{count} members need {MEMORY_BYTES_LEAST} bytes of memory each, and the budget is {bytes}; raise --memory-bytes"
+            "{count} members need {MEMORY_BYTES_MIN} bytes of memory each, and the budget is {bytes}; raise --memory-bytes"
         )));
     }
     Ok(Config { memory_bytes: Some(bytes / count), ..host })

@@ -26,11 +26,11 @@ pub(crate) use self::{
     sites::Sites,
 };
 use crate::{
-    config::memory_budget::MEMORY_BYTES_LEAST,
+    config::memory_budget::MEMORY_BYTES_MIN,
     disk::Engine,
     net::{
         accept::listener,
-        limits::memory::UNREAD_BYTES_LEAST,
+        limits::memory::UNREAD_BYTES_MIN,
         port::{CONNECTIONS_MAX, http_connections_default},
         tls::{TlsConfig, TlsMode},
     },
@@ -313,14 +313,12 @@ impl Config {
                 "{connections} HTTP connections leave no room for health checks; allow 8 or more"
             ));
         }
-        if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_LEAST) {
-            return config_error(format!(
-                "{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_LEAST} at least"
-            ));
+        if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_MIN) {
+            return config_error(format!("{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_MIN} at least"));
         }
-        if (1..UNREAD_BYTES_LEAST).contains(&self.unread_bytes_max) {
+        if (1..UNREAD_BYTES_MIN).contains(&self.unread_bytes_max) {
             return config_error(format!(
-                "{} bytes of unread answers can't work; it can be {UNREAD_BYTES_LEAST} at least",
+                "{} bytes of unread answers can't work; it can be {UNREAD_BYTES_MIN} at least",
                 self.unread_bytes_max
             ));
         }

@@ -15,7 +15,7 @@ use kv_proto::v1::{self, peer_message::Body};
 const ROWS_MAX: usize = 4_096;
 
 /// Rows for which a new message reserves room.
-const ROWS_LIKELY: usize = 16;
+const INITIAL_ROW_CAPACITY: usize = 16;
 
 /// A heartbeat of one group.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ impl HeartbeatRow {
 
     /// Starts a message to which other rows can be added.
     pub(crate) fn begin(self) -> v1::PeerMessage {
-        let column = || Vec::with_capacity(ROWS_LIKELY);
+        let column = || Vec::with_capacity(INITIAL_ROW_CAPACITY);
         let mut rows = v1::Heartbeats {
             answers: self.heartbeat.is_response,
             shards: column(),

@@ -12,8 +12,8 @@ use kv_core::{
     },
     error::Error,
     message::{
-        CHUNK_BYTES_MAX, ClaimedLeadership, CutMessage, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest,
-        MarkReport, PeerMessage, Ping, Pong, SlowReason, TimeReport,
+        CHUNK_BYTES_MAX, ClaimedLeadership, CutMessage, LEADERSHIPS_MAX, LeadershipRound, MarkDigest, MarkReport,
+        PeerMessage, Ping, Pong, REPORTED_MARKS_MAX, SlowReason, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::MapChanges,
@@ -345,7 +345,7 @@ fn marks_to_wire(report: MarkReport) -> v1::MarkReport {
 
 fn marks_from_wire(report: v1::MarkReport) -> Result<MarkReport, Error> {
     let v1::MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
-    if checkpoints.len() > MARKS_TOLD_MAX {
+    if checkpoints.len() > REPORTED_MARKS_MAX {
         return Err(Error::invalid(format!("a report of {} marks", checkpoints.len())));
     }
     let mark = |mark: v1::MarkDigest| {

@@ -67,7 +67,7 @@ pub(super) fn raft_from_wire(message: v1::RaftMessage) -> Result<RaftMessage, Er
         reject_hint: LogIndex(message.reject_hint),
         context: compact(message.context),
         priority: message.priority,
-        follows_long_append: false,
+        follows_large_append: false,
     })
 }
 

@@ -14,11 +14,11 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use super::{DataPath, Probe, Stat};
 
 /// The extension of a copy until it is complete.
-pub(super) const UNFINISHED: &str = "back.new";
+pub(super) const TEMP_EXTENSION: &str = "back.new";
 /// The attempt that an error of [`unshare`] names.
 pub(super) const UNSHARE: &str = "make a private copy of the hard-linked file";
 /// Bytes that are copied at a time.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// The content of a copy.
 #[derive(Clone, Copy)]
@@ -41,7 +41,7 @@ pub(super) fn unshare(path: &DataPath, file: &File) -> io::Result<Option<File>> 
         return Ok(None);
     }
 
-    let _usually_absent = path.with_extension(UNFINISHED).remove_file();
+    let _usually_absent = path.with_extension(TEMP_EXTENSION).remove_file();
     let copy = write_copy(path, Source::Open(file), original.len(), |unfinished, copy| {
         let _only_root_may = fchown(copy, Some(original.uid()), Some(original.gid()));
         copy.set_permissions(original.permissions())?;
@@ -59,7 +59,7 @@ pub(super) fn write_copy(
     rename: impl FnOnce(&DataPath, &File) -> io::Result<()>,
 ) -> io::Result<File> {
     check_free_space(&path.parent(), bytes)?;
-    let unfinished = path.with_extension(UNFINISHED);
+    let unfinished = path.with_extension(TEMP_EXTENSION);
     let file = unfinished.create_new()?;
 
     let renamed = fill(&file, source, bytes).and_then(|()| rename(&unfinished, &file));
@@ -85,9 +85,9 @@ pub(super) fn check_free_space(directory: &DataPath, bytes: u64) -> io::Result<(
 fn fill(mut target: &File, source: Source<'_>, bytes: u64) -> io::Result<()> {
     // If another program truncates the copy, appends leave no hole. So its length tells whether it is whole.
     fcntl_setfl(target, OFlags::APPEND)?;
-    let mut buffer = vec![0; PIECE_BYTES];
-    for offset in (0..bytes).step_by(PIECE_BYTES) {
-        let count = (bytes - offset).min(PIECE_BYTES as u64) as usize;
+    let mut buffer = vec![0; CHUNK_BYTES];
+    for offset in (0..bytes).step_by(CHUNK_BYTES) {
+        let count = (bytes - offset).min(CHUNK_BYTES as u64) as usize;
         let piece = &mut buffer[..count];
         match source {
             Source::Open(file) => file.read_exact_at(piece, offset)?,

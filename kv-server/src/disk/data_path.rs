@@ -33,7 +33,7 @@ pub(crate) struct DataPath {
 struct HeldDirectory {
     handle: RwLock<OwnedFd>,
     /// The path by which it was opened, for messages.
-    given: PathBuf,
+    display_path: PathBuf,
 }
 
 /// Identifies a file for as long as it exists.
@@ -94,7 +94,7 @@ impl<P: Into<PathBuf>> From<P> for DataPath {
 impl DataPath {
     /// Holds the directory that has this path now.
     pub(crate) fn hold(path: &Path) -> io::Result<Self> {
-        let held = HeldDirectory { handle: RwLock::new(File::open(path)?.into()), given: path.to_owned() };
+        let held = HeldDirectory { handle: RwLock::new(File::open(path)?.into()), display_path: path.to_owned() };
         Ok(Self { held: Some(Arc::new(held)), relative: PathBuf::new() })
     }
 
@@ -132,7 +132,7 @@ impl DataPath {
 
     /// The path as the operator knows it.
     pub(crate) fn display_path(&self) -> PathBuf {
-        let mut path = self.held.as_ref().map(|held| held.given.clone()).unwrap_or_default();
+        let mut path = self.held.as_ref().map(|held| held.display_path.clone()).unwrap_or_default();
         path.extend(&self.relative);
         path
     }

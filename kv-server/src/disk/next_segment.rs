@@ -24,14 +24,14 @@ use super::{DataPath, Probe, removal::with_freed_space};
 /// Bytes that are usually written and synced at a time. A sync of the log in between waits for at most this much. (Four
 /// times as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
 /// gains nothing.)
-const PIECE_BYTES: u64 = 256 * 1024;
+const CHUNK_BYTES: u64 = 256 * 1024;
 /// Shortest time between attempts while the disk is full, since each attempt uses the remaining space for a moment.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A file of zeros that will become a segment.
 #[derive(Debug)]
 pub(super) struct NextSegment {
-    maker: SegmentAllocator,
+    allocator: SegmentAllocator,
     bytes: u64,
     retry_delay: Duration,
     state: State,
@@ -63,7 +63,7 @@ enum State {
 /// The log thread's news for the thread that makes the file.
 #[derive(Debug, Default)]
 struct AllocationControl {
-    is_withdrawn: AtomicBool,
+    is_cancelled: AtomicBool,
     /// The bytes that the log has written since the file was begun.
     log_bytes: AtomicU64,
 }
@@ -81,18 +81,18 @@ impl AllocationControl {
 impl NextSegment {
     /// No file yet. The next one will have this path.
     pub(super) fn new(path: impl Into<DataPath>) -> Self {
-        let maker = SegmentAllocator { path: path.into(), create: Arc::new(DataPath::create_new) };
-        Self { maker, bytes: 0, retry_delay: RETRY_DELAY, state: State::None }
+        let allocator = SegmentAllocator { path: path.into(), create: Arc::new(DataPath::create_new) };
+        Self { allocator, bytes: 0, retry_delay: RETRY_DELAY, state: State::None }
     }
 
     /// Sets the way in which the empty file is created.
     pub(super) fn create_with(&mut self, create: impl Fn(&DataPath) -> io::Result<File> + Send + Sync + 'static) {
-        self.maker.create = Arc::new(create);
+        self.allocator.create = Arc::new(create);
     }
 
     /// Path of the file until it becomes a segment.
     pub(super) fn path(&self) -> &DataPath {
-        &self.maker.path
+        &self.allocator.path
     }
 
     /// Starts to create a file of this length, unless that has been done. True once [`Self::take`] does not have to
@@ -117,9 +117,10 @@ impl NextSegment {
         self.stop();
         self.bytes = bytes;
         let demand = Arc::<AllocationControl>::default();
-        let maker = self.maker.clone();
+        let allocator = self.allocator.clone();
         let shared = Arc::clone(&demand);
-        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || maker.allocate(bytes, &shared));
+        let thread =
+            thread::Builder::new().name("log-next".to_owned()).spawn(move || allocator.allocate(bytes, &shared));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
         self.state = State::Allocating { thread, demand };
@@ -147,7 +148,7 @@ impl NextSegment {
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
             // The disk may have room by now, and the caller can't wait.
             State::None | State::Allocating { .. } | State::Failed { .. } => {
-                self.maker.allocate(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
+                self.allocator.allocate(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
             }
         }
     }
@@ -168,11 +169,11 @@ impl NextSegment {
     /// Stops the thread early, waits for it, and removes its file.
     fn stop(&mut self) {
         if let State::Allocating { demand, .. } = &self.state {
-            demand.is_withdrawn.store(true, Relaxed);
+            demand.is_cancelled.store(true, Relaxed);
         }
         self.join();
         if let State::Ready(file) = std::mem::replace(&mut self.state, State::None) {
-            self.maker.remove(&file);
+            self.allocator.remove(&file);
         }
     }
 
@@ -203,13 +204,13 @@ impl SegmentAllocator {
 }
 
 fn write_zeros(file: &File, bytes: u64, demand: &AllocationControl) -> io::Result<()> {
-    let zeros = vec![0; PIECE_BYTES as usize];
+    let zeros = vec![0; CHUNK_BYTES as usize];
     let mut offset = 0;
     while offset < bytes {
-        if demand.is_withdrawn.load(Relaxed) {
+        if demand.is_cancelled.load(Relaxed) {
             return Err(io::Error::other("it is not needed any more"));
         }
-        let count = (bytes - offset).min(PIECE_BYTES);
+        let count = (bytes - offset).min(CHUNK_BYTES);
         let piece = &zeros[..usize::try_from(count).expect("at most a piece")];
         with_freed_space(|| file.write_all_at(piece, offset))?;
         offset += count;
@@ -226,7 +227,7 @@ mod tests {
 
     use super::*;
 
-    const BYTES: u64 = PIECE_BYTES + 512;
+    const BYTES: u64 = CHUNK_BYTES + 512;
 
     /// Takes the file and its name, as the log does. Returns its length.
     fn taken(next: &mut NextSegment, bytes: u64) -> u64 {
@@ -271,7 +272,7 @@ mod tests {
             // The log writes one block during each sync of the segment.
             let mut syncs = 0;
             for pieces in 1..=PIECES {
-                if demand.should_sync(pieces * PIECE_BYTES) {
+                if demand.should_sync(pieces * CHUNK_BYTES) {
                     syncs += 1;
                     next.record_log_write(block_bytes);
                 }

@@ -17,7 +17,7 @@ use super::page_cache;
 /// So many bytes beyond the end of the log are kept in the cache.
 const WINDOW_BYTES: u64 = 1024 * 1024;
 /// Bytes of one request. Linux cuts a request down to a limit of the device, which is seldom lower than this.
-const PIECE_BYTES: u64 = 128 * 1024;
+const CHUNK_BYTES: u64 = 128 * 1024;
 /// Nothing is read after a longer block. To read all pages of such blocks costs more than to wait for their last one.
 const BLOCK_BYTES_MAX: u64 = WINDOW_BYTES / 2;
 /// The whole window is requested again after this time, since its pages may be evicted before a slow log reaches them.
@@ -51,8 +51,8 @@ impl ReadAhead {
             self.requested_until = 0;
         }
 
-        let from = self.requested_until.max(self.tail - self.tail % PIECE_BYTES);
-        let until = (self.tail + WINDOW_BYTES).next_multiple_of(PIECE_BYTES);
+        let from = self.requested_until.max(self.tail - self.tail % CHUNK_BYTES);
+        let until = (self.tail + WINDOW_BYTES).next_multiple_of(CHUNK_BYTES);
         if from >= until || self.last_block_bytes > BLOCK_BYTES_MAX {
             return;
         }
@@ -61,9 +61,9 @@ impl ReadAhead {
         let Some(mut current) = segments.get(&self.segment) else { return };
         let Ok(segment_bytes) = current.seek(SeekFrom::End(0)) else { return };
         let next = segments.get(&SegmentNumber(self.segment.0 + 1));
-        for offset in (from..until).step_by(PIECE_BYTES as usize) {
+        for offset in (from..until).step_by(CHUNK_BYTES as usize) {
             let (file, offset) = next.zip(offset.checked_sub(segment_bytes)).unwrap_or((current, offset));
-            page_cache::read_ahead(file, offset..offset + PIECE_BYTES);
+            page_cache::read_ahead(file, offset..offset + CHUNK_BYTES);
         }
     }
 }

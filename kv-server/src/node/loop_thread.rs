@@ -22,8 +22,8 @@ pub(super) type OpenAtStart = Box<dyn FnOnce() -> Result<Option<OpenedNode>, Fai
 /// The rest of the server.
 struct LoopStart {
     parts: EventLoopParts,
-    around: LoopEnvironment,
-    after: Box<dyn FnOnce() + Send>,
+    environment: LoopEnvironment,
+    on_exit: Box<dyn FnOnce() + Send>,
 }
 
 /// A thread that has opened its node, and waits.
@@ -69,24 +69,24 @@ impl LoopThread {
     pub(super) fn run(
         self,
         parts: EventLoopParts,
-        around: LoopEnvironment,
+        environment: LoopEnvironment,
         after: impl FnOnce() + Send + 'static,
     ) -> JoinHandle<()> {
-        self.start.send(LoopStart { parts, around, after: Box::new(after) }).expect("the thread waits for this");
+        self.start.send(LoopStart { parts, environment, on_exit: Box::new(after) }).expect("the thread waits for this");
         self.thread
     }
 }
 
 fn run(start: LoopStart, node: Option<OpenedNode>) {
-    let LoopStart { parts, around, after } = start;
+    let LoopStart { parts, environment, on_exit } = start;
     let shared = Arc::clone(&parts.shared);
     let _span = shared.identity.span().entered();
-    match catch_unwind(AssertUnwindSafe(|| run_loop(parts, node, around))) {
+    match catch_unwind(AssertUnwindSafe(|| run_loop(parts, node, environment))) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
         Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
     }
-    after();
+    on_exit();
 }
 
 pub(super) fn spawn_failure(error: io::Error) -> Failure {

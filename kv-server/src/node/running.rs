@@ -49,9 +49,13 @@ pub(super) struct LoopEnvironment {
 }
 
 /// Runs the event loop until the node ends.
-pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: LoopEnvironment) -> io::Result<()> {
+pub(super) fn run_loop(
+    parts: EventLoopParts,
+    node: Option<OpenedNode>,
+    environment: LoopEnvironment,
+) -> io::Result<()> {
     let shared = Arc::clone(&parts.shared);
-    let LoopEnvironment { config, listeners } = around;
+    let LoopEnvironment { config, listeners } = environment;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let serves = async {
         #[cfg(feature = "traces")]

@@ -125,7 +125,7 @@ impl Peers {
         if node == shared.identity.node() || self.lanes.contains_key(&(node, lane)) {
             return;
         }
-        let queue = Arc::new(LaneQueue::new(lane, shared.memory.thousandths));
+        let queue = Arc::new(LaneQueue::new(lane, shared.memory.scale_permille));
         queue.require_level(shared.peering.level_needed());
         let task = connect::LaneTask::new(node, lane, &queue, shared, &self.refusals);
         let is_over = CancellationToken::new();

@@ -16,7 +16,7 @@ const MAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Limit of bytes for the bulk and the snapshot connection. Above it messages are dropped, and the core is told.
 const BULK_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Lower bound of these limits when memory is short: a few of the longest messages.
-const BYTES_LEAST: usize = 4 * 1024 * 1024;
+const BYTES_MIN: usize = 4 * 1024 * 1024;
 /// Bytes of one envelope. A single message may be longer.
 const ENVELOPE_BYTES_MAX: usize = 1024 * 1024;
 /// After this time without a connection, a lane's messages take the main one. An ordinary reconnection is quicker.
@@ -53,10 +53,10 @@ impl QueueState {
 }
 
 impl LaneQueue {
-    /// An empty queue. Its byte limit is scaled by `thousandths`, but always allows an envelope.
-    pub(super) fn new(lane: Lane, thousandths: usize) -> Self {
+    /// An empty queue. Its byte limit is scaled by `scale_permille`, but always allows an envelope.
+    pub(super) fn new(lane: Lane, scale_permille: usize) -> Self {
         let bytes_max = if lane == Lane::Main { MAIN_BYTES_MAX } else { BULK_BYTES_MAX };
-        let bytes_max = shrunk_bytes(bytes_max, thousandths).max(BYTES_LEAST);
+        let bytes_max = shrunk_bytes(bytes_max, scale_permille).max(BYTES_MIN);
         Self { bytes_max, waiting: Mutex::default(), filled: Notify::new(), changed_at: Mutex::new(Instant::now()) }
     }
 

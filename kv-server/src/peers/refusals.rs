@@ -23,7 +23,7 @@ use crate::{
 /// Collects the refusals of this node's handshakes. The core decides what follows from them.
 #[derive(Default)]
 pub(super) struct HandshakeRefusals {
-    told: Mutex<identity::RefusalTracker>,
+    received: Mutex<identity::RefusalTracker>,
 }
 
 impl HandshakeRefusals {
@@ -56,7 +56,7 @@ impl HandshakeRefusals {
             return NOT_HEARD_OF.to_owned();
         }
 
-        let mut told = lock(&self.told);
+        let mut told = lock(&self.received);
         match told.record_refusal(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
             Some(expelled) => {
                 if expelled.is_copy {
@@ -65,7 +65,7 @@ impl HandshakeRefusals {
                 // The directory of a node that is not founded can't be wrong, so its configuration is.
                 let is_bootstrapped = shared.identity.cluster().is_some();
                 let trouble = if is_bootstrapped { Trouble::DataDirectory } else { Trouble::Configuration };
-                let failure = Failure::new(trouble, expelled.sentence);
+                let failure = Failure::new(trouble, expelled.message);
                 // The wire has no reason of its own for a removal, so the text tells it. That works with older builds
                 // too.
                 if is_bootstrapped && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string()
@@ -88,7 +88,7 @@ impl HandshakeRefusals {
 
     /// Handles an accepted handshake.
     pub(super) fn on_accepted(&self, by: NodeId) {
-        lock(&self.told).record_acceptance(by);
+        lock(&self.received).record_acceptance(by);
     }
 }
 

@@ -35,7 +35,7 @@ impl Clients {
         Self {
             memory: PortMemory::new(budget.unread_bytes_max, metrics.unread_closed()),
             streams: OpenStreams::default(),
-            watches: WatchLimits::new(budget.thousandths, metrics),
+            watches: WatchLimits::new(budget.scale_permille, metrics),
             topic_readers: PermitQueue::new(TOPIC_READERS_MAX),
         }
     }

@@ -83,7 +83,7 @@ pub(crate) struct Inbox {
     queue: Mutex<inbox::Inbox<Event>>,
     polls: Mutex<VecDeque<Box<Poll>>>,
     /// Notified when an event was added.
-    filled: Notify,
+    event_added: Notify,
     /// Notified when messages of peers were taken out.
     capacity_freed: Notify,
     is_stopping: AtomicBool,
@@ -98,7 +98,7 @@ impl Inbox {
     /// Adds an event of the node itself, or a rare one. It is never refused.
     pub(crate) fn push(&self, event: Event) {
         lock(&self.queue).push(event);
-        self.filled.notify_one();
+        self.event_added.notify_one();
     }
 
     /// Adds all requests, or none of them.
@@ -120,7 +120,7 @@ impl Inbox {
             queue.push_request(now, deadline, event.bytes(), event);
         }
         drop(queue);
-        self.filled.notify_one();
+        self.event_added.notify_one();
         Ok(())
     }
 
@@ -152,7 +152,7 @@ impl Inbox {
     /// Adds the poll of a watch. It is never refused.
     pub(crate) fn poll(&self, poll: Box<Poll>) {
         lock(&self.polls).push_back(poll);
-        self.filled.notify_one();
+        self.event_added.notify_one();
     }
 
     /// Adds messages of a peer in their order, and waits for room.
@@ -169,7 +169,7 @@ impl Inbox {
                     queue.push_peer(event.bytes(), event);
                 }
             }
-            self.filled.notify_one();
+            self.event_added.notify_one();
             if messages.peek().is_some() {
                 capacity_freed.await;
             }
@@ -178,12 +178,12 @@ impl Inbox {
 
     /// Notes that events are left for another turn.
     pub(crate) fn notify_remaining(&self) {
-        self.filled.notify_one();
+        self.event_added.notify_one();
     }
 
     /// Waits until there may be events.
     pub(crate) async fn wait_for_events(&self) {
-        self.filled.notified().await;
+        self.event_added.notified().await;
     }
 
     /// Takes out the events of one turn, and those that waited for too long. True if none are left.

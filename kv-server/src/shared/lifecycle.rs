@@ -18,7 +18,7 @@ use crate::support::{clock, stop::StopSignal};
 pub(crate) struct Lifecycle {
     stop: Arc<StopSignal>,
     is_stop_announced: AtomicBool,
-    is_excused: AtomicBool,
+    is_exempt_from_readiness: AtomicBool,
     started: Time,
     unready: watch::Sender<Option<String>>,
     is_idle: watch::Sender<bool>,
@@ -35,7 +35,7 @@ impl Lifecycle {
         Self {
             stop: Arc::clone(stop),
             is_stop_announced: AtomicBool::new(false),
-            is_excused: AtomicBool::new(false),
+            is_exempt_from_readiness: AtomicBool::new(false),
             started: clock::now(),
             unready: watch::Sender::new(Some(STARTING.to_owned())),
             is_idle: watch::Sender::new(false),
@@ -61,12 +61,12 @@ impl Lifecycle {
 
     /// Lets the host be ready without this member, until that is ready itself.
     pub(crate) fn exempt_from_readiness(&self) {
-        self.is_excused.store(true, Ordering::Relaxed);
+        self.is_exempt_from_readiness.store(true, Ordering::Relaxed);
     }
 
     /// Why the member keeps its host unready.
     pub(crate) fn unready_for_host(&self) -> Option<String> {
-        self.unready().filter(|_| !self.is_excused.load(Ordering::Relaxed))
+        self.unready().filter(|_| !self.is_exempt_from_readiness.load(Ordering::Relaxed))
     }
 
     /// Follows that reason.
@@ -76,7 +76,7 @@ impl Lifecycle {
 
     /// Sets why the node is not ready. After a request to stop, that is always the reason.
     pub(crate) fn set_unready(&self, reason: Option<String>) {
-        self.is_excused.fetch_and(reason.is_some(), Ordering::Relaxed);
+        self.is_exempt_from_readiness.fetch_and(reason.is_some(), Ordering::Relaxed);
         let stops = self.is_stop_announced.load(Ordering::Relaxed) || self.stop.ending().is_some();
         let reason = if stops { Some("the node stops".to_owned()) } else { reason };
         self.unready.send_if_modified(|current| {

@@ -46,7 +46,7 @@ tokio::task_local!(static CURRENT: Option<Trace>);
 pub(crate) struct Traces {
     provider: SdkTracerProvider,
     /// The present second, and its traced calls.
-    begun: Mutex<(u64, u32)>,
+    rate_window: Mutex<(u64, u32)>,
 }
 
 impl Traces {
@@ -57,7 +57,7 @@ impl Traces {
         let name = service_name(std::env::var("OTEL_SERVICE_NAME").ok(), &EnvResourceDetector::new().detect());
         let resource = Resource::builder().with_service_name(name).build();
         let provider = SdkTracerProvider::builder().with_resource(resource).with_batch_exporter(exporter).build();
-        Ok(Arc::new(Self { provider, begun: Mutex::default() }))
+        Ok(Arc::new(Self { provider, rate_window: Mutex::default() }))
     }
 
     /// Has each call of these routes run with the trace of its caller.
@@ -76,7 +76,7 @@ impl Traces {
         if !parent.span().span_context().is_sampled() {
             return None;
         }
-        let mut begun = lock(&self.begun);
+        let mut begun = lock(&self.rate_window);
         let second = clock::now().0 / 1_000_000;
         *begun = (second, if begun.0 == second { begun.1 + 1 } else { 1 });
         (begun.1 <= CALLS_PER_SECOND_MAX).then(|| Trace { tracer: self.provider.tracer("kv"), parent })

@@ -43,7 +43,7 @@ impl TestCluster {
     pub async fn join_with(
         &mut self,
         change: impl FnOnce(&mut Config),
-        mut tell: impl FnMut(&str),
+        mut on_progress: impl FnMut(&str),
     ) -> Result<u64, Failure> {
         let running = self.nodes.values().filter(|slot| slot.server.is_some());
         let join: Vec<_> = running.map(|slot| slot.addresses.peer.to_string()).collect();
@@ -70,7 +70,7 @@ impl TestCluster {
         }
 
         let server = Server::start_with(config.clone(), listeners)?;
-        let mut told = None;
+        let mut last_reported = None;
         loop {
             if let Some(Ending::Failed(failure)) = server.ending() {
                 return Err(failure);
@@ -81,7 +81,7 @@ impl TestCluster {
                 self.nodes.insert(node, NodeSlot { config, addresses, server: Some(server), reserved: Vec::new() });
                 return Ok(node.0);
             }
-            report_if_changed(unready, &mut told, &mut tell);
+            report_if_changed(unready, &mut last_reported, &mut on_progress);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -98,9 +98,9 @@ impl TestCluster {
     ///
     /// # Errors
     /// If there is no such node.
-    pub async fn drain_with(&self, node: u64, mut tell: impl FnMut(&str)) -> Result<(), Failure> {
-        self.change_node(node, v1::Standing::Draining, &mut tell).await?;
-        self.until(&mut tell, |map| remaining_replicas(map, NodeId(node))).await;
+    pub async fn drain_with(&self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
+        self.change_node(node, v1::Standing::Draining, &mut on_progress).await?;
+        self.until(&mut on_progress, |map| remaining_replicas(map, NodeId(node))).await;
         Ok(())
     }
 
@@ -117,26 +117,32 @@ impl TestCluster {
     ///
     /// # Errors
     /// If there is no such node.
-    pub async fn remove_with(&mut self, node: u64, mut tell: impl FnMut(&str)) -> Result<(), Failure> {
-        self.change_node(node, v1::Standing::Leaving, &mut tell).await?;
+    pub async fn remove_with(&mut self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
+        self.change_node(node, v1::Standing::Leaving, &mut on_progress).await?;
         let id = NodeId(node);
-        self.until(&mut tell, |map| remaining_replicas(map, id)).await;
+        self.until(&mut on_progress, |map| remaining_replicas(map, id)).await;
         // It would end by itself once the others refuse it.
         if let Some(slot) = self.nodes.get_mut(&id) {
             slot.server = None;
         }
         let is_left = |map: &CheckedMap| map.map().members.standing(id) != Standing::Removed;
-        self.until(&mut tell, |map| is_left(map).then(|| format!("node {id} has no replicas left, and leaves"))).await;
+        self.until(&mut on_progress, |map| is_left(map).then(|| format!("node {id} has no replicas left, and leaves")))
+            .await;
         self.nodes.remove(&id);
         Ok(())
     }
 
     /// Changes the standing of a node, and retries while the cluster refuses for now.
-    async fn change_node(&self, node: u64, standing: v1::Standing, tell: &mut impl FnMut(&str)) -> Result<(), Failure> {
+    async fn change_node(
+        &self,
+        node: u64,
+        standing: v1::Standing,
+        on_progress: &mut impl FnMut(&str),
+    ) -> Result<(), Failure> {
         if !self.nodes.contains_key(&NodeId(node)) {
             return Err(self.unknown_node(NodeId(node)));
         }
-        let mut told = None;
+        let mut last_reported = None;
         let request = v1::ChangeNodeRequest { node, standing: standing.into(), forwarded: false };
         loop {
             // A node that is to leave may be down, or about to go.
@@ -150,15 +156,15 @@ impl TestCluster {
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     return Err(Failure::new(Trouble::Configuration, error.message().to_owned()));
                 }
-                Err(error) => report_if_changed(Some(error.message().to_owned()), &mut told, tell),
+                Err(error) => report_if_changed(Some(error.message().to_owned()), &mut last_reported, on_progress),
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits until the newest map leaves nothing to wait for.
-    async fn until(&self, tell: &mut impl FnMut(&str), awaited: impl Fn(&CheckedMap) -> Option<String>) {
-        let mut told = None;
+    async fn until(&self, on_progress: &mut impl FnMut(&str), awaited: impl Fn(&CheckedMap) -> Option<String>) {
+        let mut last_reported = None;
         loop {
             let running = self.nodes.values().filter_map(|slot| slot.server.as_ref());
             let maps = running.filter_map(|server| server.shared().view.known_map().ok());
@@ -166,7 +172,7 @@ impl TestCluster {
             if let Some(map) = newest {
                 match awaited(&map) {
                     None => return,
-                    reason => report_if_changed(reason, &mut told, tell),
+                    reason => report_if_changed(reason, &mut last_reported, on_progress),
                 }
             }
             sleep(POLL_INTERVAL).await;
@@ -195,9 +201,9 @@ fn remaining_replicas(map: &CheckedMap, node: NodeId) -> Option<String> {
 }
 
 /// Tells a reason if it is not the last one.
-fn report_if_changed(reason: Option<String>, told: &mut Option<String>, tell: &mut impl FnMut(&str)) {
-    if reason.is_some() && reason != *told {
-        tell(reason.as_deref().unwrap_or_default());
-        *told = reason;
+fn report_if_changed(reason: Option<String>, last_reported: &mut Option<String>, on_progress: &mut impl FnMut(&str)) {
+    if reason.is_some() && reason != *last_reported {
+        on_progress(reason.as_deref().unwrap_or_default());
+        *last_reported = reason;
     }
 }

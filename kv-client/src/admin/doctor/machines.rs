@@ -28,7 +28,7 @@ const CLOCK_SECONDS_MAX: f64 = 2.0;
 /// With a lower limit a node keeps too few of its data files open.
 const FILES_MIN: u64 = 4_096;
 /// Indexes get sparser as they near their limit, and settle at eight ninths of it. This part leaves time to act.
-const INDEX_PART_MAX: f64 = 0.7;
+const INDEX_MEMORY_RATIO_MAX: f64 = 0.7;
 
 fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
     const PREVENTION: &str =
@@ -105,7 +105,7 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
 fn offset(answer: &NodeResponse) -> Option<(f64, f64)> {
     let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
     let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
-    ahead_of(answer.during.end).zip(ahead_of(answer.during.start))
+    ahead_of(answer.request_span.end).zip(ahead_of(answer.request_span.start))
 }
 
 /// Compares with the median of the nodes, so that neither this machine's clock nor a slow answer counts.
@@ -147,7 +147,7 @@ fn index_memory(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, (part, limit)) = evidence.vitals_with(|vitals| {
         let limit = vitals.index_bytes_max;
         let part = vitals.index_bytes as f64 / limit as f64;
-        (limit > 0 && part > INDEX_PART_MAX).then_some((part, limit))
+        (limit > 0 && part > INDEX_MEMORY_RATIO_MAX).then_some((part, limit))
     })?;
 
     let what = format!("The key index takes up to {:.0} % of its {} on {nodes}", 100.0 * part, size(limit));

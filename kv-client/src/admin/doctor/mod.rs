@@ -85,7 +85,7 @@ impl Checkup {
     #[must_use]
     pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {
         let responses = answers.into_iter().map(|(node, answer)| {
-            let answer = answer.map(|(status, during)| NodeResponse { status, map: None, during });
+            let answer = answer.map(|(status, request_span)| NodeResponse { status, map: None, request_span });
             (node, NodeQueryResult { address: String::new(), answer, is_denied: false })
         });
         Self::new(cluster, map, &responses.collect())

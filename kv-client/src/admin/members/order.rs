@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Time between two looks at the cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An admin operation; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
 /// [`Order::wait`] once it is carried out. To submit it again changes nothing.
@@ -25,13 +25,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Order {
     admin: Admin,
-    what: Request,
+    request: Request,
     deadline: Option<Duration>,
 }
 
 impl Order {
-    pub(crate) fn new(admin: &Admin, what: Request) -> Self {
-        Self { admin: admin.clone(), what, deadline: None }
+    pub(crate) fn new(admin: &Admin, request: Request) -> Self {
+        Self { admin: admin.clone(), request, deadline: None }
     }
 
     /// Sets the time within which the cluster must take the operation; by default that of the client's other calls.
@@ -42,7 +42,7 @@ impl Order {
 
     /// Waits until the operation is carried out, but at most for this time. The operation stands if the time is too short.
     pub fn wait(self, time: Duration) -> Wait<'static> {
-        Wait { order: self, time, tell: None }
+        Wait { order: self, time, on_progress: None }
     }
 
     async fn submitter(&self) -> Result<Submitter<'_>> {
@@ -56,7 +56,7 @@ impl IntoFuture for Order {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.submitter().await?.submit(&self.what).await.map(drop) })
+        Box::pin(async move { self.submitter().await?.submit(&self.request).await.map(drop) })
     }
 }
 
@@ -86,7 +86,7 @@ impl Removal {
     /// Removes the nodes even if shards then survive fewer failures ([`Forecast::weakened`]). Otherwise such an operation is
     /// refused as `Invalid`.
     pub fn allow_fewer_replicas(mut self) -> Self {
-        self.order.what = Request::Remove { nodes: self.nodes.clone(), allows_fewer: true };
+        self.order.request = Request::Remove { nodes: self.nodes.clone(), allows_fewer: true };
         self
     }
 
@@ -119,7 +119,7 @@ impl IntoFuture for Removal {
 pub struct Wait<'a> {
     order: Order,
     time: Duration,
-    tell: Option<ProgressCallback<'a>>,
+    on_progress: Option<ProgressCallback<'a>>,
 }
 
 type ProgressCallback<'a> = Box<dyn FnMut(&Progress) + Send + 'a>;
@@ -132,16 +132,16 @@ impl fmt::Debug for Wait<'_> {
 
 impl Wait<'_> {
     /// Calls this closure with each look at the cluster, about twice a second.
-    pub fn on_progress<'a>(self, tell: impl FnMut(&Progress) + Send + 'a) -> Wait<'a> {
-        Wait { order: self.order, time: self.time, tell: Some(Box::new(tell)) }
+    pub fn on_progress<'a>(self, on_progress: impl FnMut(&Progress) + Send + 'a) -> Wait<'a> {
+        Wait { order: self.order, time: self.time, on_progress: Some(Box::new(on_progress)) }
     }
 
     async fn run(mut self) -> Result<Progress> {
         let began = Instant::now();
-        let has_time = || began.elapsed() + LOOK_EVERY <= self.time;
-        let mut tell = |progress: &Progress| {
-            if let Some(tell) = &mut self.tell {
-                tell(progress);
+        let has_time = || began.elapsed() + POLL_INTERVAL <= self.time;
+        let mut on_progress = |progress: &Progress| {
+            if let Some(on_progress) = &mut self.on_progress {
+                on_progress(progress);
             }
         };
 
@@ -149,27 +149,27 @@ impl Wait<'_> {
         let (submitter, goal) = loop {
             let given = async {
                 let submitter = self.order.submitter().await?;
-                let goal = submitter.submit(&self.order.what).await?;
+                let goal = submitter.submit(&self.order.request).await?;
                 Result::Ok((submitter, goal))
             };
             match given.await {
                 Ok(given) => break given,
-                Err(error) if error.is_transient() && has_time() && self.order.what.may_retry(&error) => {
-                    tell(&Progress::not_taken(&error));
+                Err(error) if error.is_transient() && has_time() && self.order.request.may_retry(&error) => {
+                    on_progress(&Progress::not_taken(&error));
                 }
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
 
-        let mut following = ProgressTracker::new(goal);
+        let mut tracker = ProgressTracker::new(goal);
         loop {
-            let progress = following.check(&fetch_cluster_detail(submitter.cluster).await?.layout)?;
-            tell(&progress);
+            let progress = tracker.check(&fetch_cluster_detail(submitter.cluster).await?.layout)?;
+            on_progress(&progress);
             if progress.is_done() || !has_time() {
                 return Ok(progress);
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -89,7 +89,7 @@ impl Layout {
         let restore = restore_from_wire(notes.restore);
         // After a recovery a shard may be closed although the meta shard knows of no restore. Older nodes tell only of that one.
         let restoring = restore.is_running().then_some(restore.backup);
-        let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leading?.restoring));
+        let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leader_status?.restoring));
 
         let mut layout = Self {
             last_backup: UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0),
@@ -146,7 +146,7 @@ fn member_state(map: &ShardMap, node: NodeId) -> Standing {
 
 /// Whether any leader that answers hears the node.
 fn has_leader_contact<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
-    let followers = groups.filter_map(|group| group.leading).flat_map(|leading| &leading.followers);
+    let followers = groups.filter_map(|group| group.leader_status).flat_map(|leading| &leading.followers);
     followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()
 }
 
@@ -165,9 +165,9 @@ fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
         shard: row.shard,
         arc: row.arc.map(|arc| arc.first.0..=arc.last.0),
         epoch: row.epoch,
-        data_bytes: group.and_then(|group| group.leading?.data_bytes),
+        data_bytes: group.and_then(|group| group.leader_status?.data_bytes),
         leader: group.and_then(|group| group.leader),
-        is_stopped: group.and_then(|group| group.leading).is_some_and(|leading| !leading.trouble.is_empty()),
+        is_stopped: group.and_then(|group| group.leader_status).is_some_and(|leading| !leading.trouble.is_empty()),
         replicas: replicas(&row.replicas),
         plan: plan.map(|plan| Plan { replicas: replicas(&plan.replicas), others: replicas(&plan.others) }),
         splits_into: split.map(|split| split.child),

@@ -89,7 +89,7 @@ mod tests {
         map.members.standings.insert(NodeId(2), Standing::Filling);
         let answer = |unreached| {
             let status = v1::StatusResponse { unreached, ..Default::default() };
-            NodeResponse { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH }
+            NodeResponse { status, map: None, request_span: UNIX_EPOCH..UNIX_EPOCH }
         };
 
         for (from, to, reason, is_broken) in [

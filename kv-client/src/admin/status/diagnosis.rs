@@ -24,7 +24,7 @@ pub(crate) struct Group<'a> {
     /// The node that leads, by the replica with the newest term.
     pub(crate) leader: Option<NodeId>,
     /// The leader's own words, if it answers.
-    pub(crate) leading: Option<&'a v1::ShardStatus>,
+    pub(crate) leader_status: Option<&'a v1::ShardStatus>,
 }
 
 impl<'a> Group<'a> {
@@ -43,9 +43,12 @@ impl<'a> Group<'a> {
     fn new(statuses: &[&'a v1::ShardStatus]) -> Self {
         let statuses = statuses.iter().copied();
         let newest = statuses.clone().max_by_key(|statuses| (statuses.term, statuses.leader));
-        let leading =
+        let leader_status =
             statuses.filter(|statuses| statuses.role() == v1::ReplicaRole::Leader).max_by_key(|statuses| statuses.term);
-        Self { leader: newest.filter(|statuses| statuses.leader != 0).map(|statuses| NodeId(statuses.leader)), leading }
+        Self {
+            leader: newest.filter(|statuses| statuses.leader != 0).map(|statuses| NodeId(statuses.leader)),
+            leader_status,
+        }
     }
 
     /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.
@@ -82,8 +85,8 @@ impl<'a> Group<'a> {
         }
 
         let Some(plan) = &shard.plan else { return Some(unplanned_reason(shard, layout)) };
-        Some(match (self.leading, self.leader) {
-            (Some(leading), _) => in_progress_reason(shard, plan, leading, layout),
+        Some(match (self.leader_status, self.leader) {
+            (Some(leader_status), _) => in_progress_reason(shard, plan, leader_status, layout),
             (None, leader) => Reason::Silent { nodes: leader.into_iter().collect() },
         })
     }
@@ -133,12 +136,12 @@ fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Opt
 }
 
 /// The next step of a plan, by what the shard's leader says.
-fn in_progress_reason(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Layout) -> Reason {
-    let follower = |replica: &Replica| leading.followers.iter().find(|follower| follower.replica == replica.id);
+fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatus, layout: &Layout) -> Reason {
+    let follower = |replica: &Replica| leader_status.followers.iter().find(|follower| follower.replica == replica.id);
     let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);
     let new = || plan.replicas.iter().filter(|replica| !shard.replicas.contains(replica));
 
-    for replica in new().filter(|replica| replica.id != leading.replica) {
+    for replica in new().filter(|replica| replica.id != leader_status.replica) {
         let node = replica.node;
         match follower(replica) {
             None => return Reason::Creating { node },
@@ -156,8 +159,8 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, lay
                 return unreachable(layout, shard.leader, &[node]).unwrap_or(reason);
             }
             Some(follower) if follower.matched == 0 => return Reason::Sending { node, percent: None },
-            Some(follower) if leading.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
-                return Reason::Sending { node, percent: Some(percent(follower.matched, leading.commit)) };
+            Some(follower) if leader_status.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
+                return Reason::Sending { node, percent: Some(percent(follower.matched, leader_status.commit)) };
             }
             Some(_) => {}
         }

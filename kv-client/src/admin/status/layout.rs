@@ -23,7 +23,7 @@ use crate::{
 pub const ADDRESS_TAKEN: &str = "another node has its address";
 
 /// The level from which on the members of a cluster can change.
-const LEVEL_OF_MEMBERS: u32 = 2;
+const MEMBERSHIP_CHANGE_LEVEL: u32 = 2;
 
 /// The members of a cluster, and where its replicas are; made by [`Admin::layout`](crate::admin::Admin::layout).
 #[derive(Clone, Debug, Default)]
@@ -280,7 +280,7 @@ impl Layout {
 
     /// Whether the members of the cluster can change.
     pub(crate) fn supports_membership_changes(&self) -> bool {
-        self.level >= LEVEL_OF_MEMBERS
+        self.level >= MEMBERSHIP_CHANGE_LEVEL
     }
 
     /// # Errors

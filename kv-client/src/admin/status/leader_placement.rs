@@ -78,7 +78,7 @@ mod tests {
                 zone: String::new(),
                 weight: 1,
             });
-            let answer = status.map(|status| NodeResponse { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH });
+            let answer = status.map(|status| NodeResponse { status, map: None, request_span: UNIX_EPOCH..UNIX_EPOCH });
             let answer = answer.ok_or_else(|| "it is silent".to_owned());
             told.insert(node, NodeQueryResult { address: String::new(), answer, is_denied: false });
         }

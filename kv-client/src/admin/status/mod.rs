@@ -210,8 +210,8 @@ fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId
     let said: Vec<_> = places.iter().map(|node| (*node, replicas.get(&(shard, *node)).copied())).collect();
     let newest = said.iter().filter_map(|(_, said)| *said).max_by_key(|said| (said.term, said.leader));
     let commit = said.iter().filter_map(|(_, said)| *said).map(|said| said.commit).max().unwrap_or(0);
-    let leading = said.iter().filter_map(|(_, said)| *said).filter(|said| said.role() == v1::ReplicaRole::Leader);
-    let leading = leading.max_by_key(|said| said.term);
+    let leader_status = said.iter().filter_map(|(_, said)| *said).filter(|said| said.role() == v1::ReplicaRole::Leader);
+    let leader_status = leader_status.max_by_key(|said| said.term);
     ShardStatus {
         shard,
         owner: places.first().copied(),
@@ -223,14 +223,14 @@ fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId
             .map(|(node, said)| ReplicaStatus {
                 node,
                 report: said.map(|said| replica(said, commit)),
-                followed: leading.and_then(|leading| follower_progress(leading, node)),
+                followed: leader_status.and_then(|leader_status| follower_progress(leader_status, node)),
             })
             .collect(),
     }
 }
 
-fn follower_progress(leading: &v1::ShardStatus, node: NodeId) -> Option<Followed> {
-    let follower = leading.followers.iter().find(|follower| follower.node == node.0)?;
+fn follower_progress(leader_status: &v1::ShardStatus, node: NodeId) -> Option<Followed> {
+    let follower = leader_status.followers.iter().find(|follower| follower.node == node.0)?;
     Some(Followed { matched: follower.matched, active: follower.active, snapshot: follower.snapshot })
 }
 
@@ -270,7 +270,7 @@ async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotC
         let status = status.map_err(|status| describe(&status))?.into_inner();
         // A node that is not founded yet has a status, and no map.
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
-        Ok(NodeResponse { status, map, during: began..SystemTime::now() })
+        Ok(NodeResponse { status, map, request_span: began..SystemTime::now() })
     };
     timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.timeout_error()))
 }

@@ -188,7 +188,7 @@ pub(crate) struct NodeResponse {
     /// The map that it knows. Only one of a founded cluster has a map.
     pub(crate) map: Option<v1::ShardMap>,
     /// From the question to the answer, by this machine's clock.
-    pub(crate) during: Range<SystemTime>,
+    pub(crate) request_span: Range<SystemTime>,
 }
 
 /// A node's words about itself.

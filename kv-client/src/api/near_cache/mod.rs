@@ -77,7 +77,7 @@ impl Settings {
 struct NearCache {
     cluster: Arc<Cluster>,
     range: KeyRange,
-    guarded: Mutex<Inner>,
+    inner: Mutex<Inner>,
 }
 
 struct Inner {
@@ -94,8 +94,8 @@ impl NearCache {
         let range = KeyRange::prefix(&settings.prefix);
         let arcs = range.arcs(cluster.routing.router().map().unwrap_or(&ShardMap::default()));
         let state = State::new(&arcs, settings.bytes_max);
-        let guarded = Mutex::new(Inner { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
-        Self { cluster, range, guarded }
+        let inner = Mutex::new(Inner { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
+        Self { cluster, range, inner }
     }
 
     fn statistics(&self) -> NearCacheStatistics {
@@ -187,7 +187,7 @@ impl NearCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        lock(&self.guarded)
+        lock(&self.inner)
     }
 }
 

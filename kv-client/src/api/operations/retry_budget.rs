@@ -8,26 +8,26 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The reserve is a quarter of the call's time but at most this, unless writes have been slow.
-const RESERVE_PLAIN_MAX: Duration = Duration::from_secs(1);
+const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
 /// The deadline of a call, and the duration of its writes. The time that the application takes does not count for these.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     pub(crate) deadline: Instant,
-    whole: Duration,
-    slowest: Duration,
+    total: Duration,
+    slowest_write: Duration,
 }
 
 impl RetryBudget {
     /// A call that begins now.
-    pub(crate) fn within(whole: Duration) -> Self {
-        let whole = whole.min(crate::api::backend::TIMEOUT_MAX);
-        Self { deadline: Instant::now() + whole, whole, slowest: Duration::ZERO }
+    pub(crate) fn within(total: Duration) -> Self {
+        let total = total.min(crate::api::backend::TIMEOUT_MAX);
+        Self { deadline: Instant::now() + total, total, slowest_write: Duration::ZERO }
     }
 
     /// Notes the answer to a write that began then.
     pub(crate) fn record_write(&mut self, began: Instant) {
-        self.slowest = self.slowest.max(began.elapsed());
+        self.slowest_write = self.slowest_write.max(began.elapsed());
     }
 
     /// Whether another round may begin after this pause.
@@ -41,7 +41,7 @@ impl RetryBudget {
     }
 
     fn reserve(&self) -> Duration {
-        (3 * self.slowest).clamp((self.whole / 4).min(RESERVE_PLAIN_MAX), self.whole / 2)
+        (3 * self.slowest_write).clamp((self.total / 4).min(BASE_RESERVE_MAX), self.total / 2)
     }
 }
 
@@ -70,14 +70,14 @@ mod tests {
     fn the_reserve_grows_with_the_slowest_write_up_to_half_of_the_time() {
         let reserve = |whole, slowest| {
             let budget = RetryBudget::within(Duration::from_millis(whole));
-            RetryBudget { slowest: Duration::from_millis(slowest), ..budget }.reserve().as_millis()
+            RetryBudget { slowest_write: Duration::from_millis(slowest), ..budget }.reserve().as_millis()
         };
         assert_eq!(
             [reserve(100, 1), reserve(5_000, 1), reserve(5_000, 500), reserve(5_000, 2_000)],
             [25, 1_000, 1_500, 2_500]
         );
         assert!(RetryBudget::within(HOUR).has_time_after(HOUR / 2));
-        assert!(!RetryBudget::within(HOUR).has_time_after(HOUR - RESERVE_PLAIN_MAX));
+        assert!(!RetryBudget::within(HOUR).has_time_after(HOUR - BASE_RESERVE_MAX));
     }
 
     #[tokio::test]

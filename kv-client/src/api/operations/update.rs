@@ -65,7 +65,7 @@ pub struct Update<'a, E = Error> {
 #[derive(Clone, Copy, Default)]
 struct Expiry {
     ttl: Option<Duration>,
-    keeps: bool,
+    keep_ttl: bool,
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;
@@ -87,7 +87,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
     /// Lets a key that exists keep its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. If the key expires meanwhile,
     /// the closure runs again and sees it absent.
     pub fn keep_ttl(mut self) -> Self {
-        self.expiry.keeps = true;
+        self.expiry.keep_ttl = true;
         self
     }
 
@@ -155,7 +155,7 @@ async fn write(
         }
         Next::Put(value) => {
             let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
-                (put, _) if expiry.keeps && held.is_some() => put.keep_ttl(),
+                (put, _) if expiry.keep_ttl && held.is_some() => put.keep_ttl(),
                 (put, Some(ttl)) => put.ttl(ttl),
                 (put, None) => put,
             };

@@ -88,8 +88,14 @@ impl Watch {
             None => Start::Now,
         };
         let subscription = Subscription { range, start, keys_only: self.keys_only };
-        let (place, feed) = self.backend.subscribe(subscription, self.deadline).await?;
-        Ok(Watching { _backend: self.backend, feed: feed.fuse().boxed(), place, events: VecDeque::new(), behind: None })
+        let (position, feed) = self.backend.subscribe(subscription, self.deadline).await?;
+        Ok(Watching {
+            _backend: self.backend,
+            feed: feed.fuse().boxed(),
+            position,
+            events: VecDeque::new(),
+            batch_end_token: None,
+        })
     }
 }
 
@@ -165,10 +171,10 @@ pub struct Watching {
     _backend: Backend,
     feed: Feed,
     /// Behind all events that were given out.
-    place: watch::WatchToken,
+    position: watch::WatchToken,
     /// The rest of the last news, and the token behind it.
     events: VecDeque<watch::Event>,
-    behind: Option<watch::WatchToken>,
+    batch_end_token: Option<watch::WatchToken>,
 }
 
 impl Watching {
@@ -180,14 +186,14 @@ impl Watching {
     /// The token for all events that were given out so far.
     #[must_use]
     pub fn token(&self) -> WatchToken {
-        WatchToken::of(&self.place)
+        WatchToken::of(&self.position)
     }
 
     fn next_buffered_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front()?;
-        match self.behind.take_if(|_| self.events.is_empty()) {
-            Some(behind) => self.place = behind,
-            None => self.place.pass(&event),
+        match self.batch_end_token.take_if(|_| self.events.is_empty()) {
+            Some(behind) => self.position = behind,
+            None => self.position.pass(&event),
         }
         Some(event.into())
     }
@@ -205,7 +211,7 @@ impl Stream for Watching {
             let event = match news {
                 News::Events(events) if !events.is_empty() => {
                     self.events = events.into();
-                    self.behind = Some(behind);
+                    self.batch_end_token = Some(behind);
                     continue;
                 }
                 News::Events(_) => Some(Event::Progress(WatchToken::of(&behind))),
@@ -214,7 +220,7 @@ impl Stream for Watching {
                 // The feed has resumed.
                 News::Started => None,
             };
-            self.place = behind;
+            self.position = behind;
             if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));
             }

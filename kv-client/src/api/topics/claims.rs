@@ -103,20 +103,20 @@ impl Drop for Batch {
 /// ```
 pub struct Claims {
     claimer: Arc<Claimer>,
-    pub(super) turns: PartitionScheduler,
+    pub(super) scheduler: PartitionScheduler,
     /// The size of the last claim. A leader wakes as many waiting consumers as it needs for its messages.
     count: usize,
     /// The partition of the claim under way. It stays here if the caller drops that claim.
     claiming: Option<usize>,
     /// The claims in a row that have got nothing, although their partition had more.
-    futile_claims: u64,
+    consecutive_empty_claims: u64,
 }
 
 impl BatchReader for Claims {
     type Batch = Batch;
 
     async fn read(&mut self) -> Result<Batch> {
-        let number = self.turns.next().await?;
+        let number = self.scheduler.next().await?;
         self.claim_in(number, self.count).await
     }
 }
@@ -145,7 +145,7 @@ impl Claims {
     pub async fn claim_unless(&mut self, count: usize, stop: impl Future<Output = ()>) -> Result<Vec<Delivery>> {
         check_count(count)?;
         if let Some(number) = self.claiming.take() {
-            self.turns.requeue(number);
+            self.scheduler.requeue(number);
         }
 
         let mut stop = pin!(stop);
@@ -156,7 +156,7 @@ impl Claims {
                 return Ok(Vec::new());
             }
 
-            let number = match self.turns.next_ready() {
+            let number = match self.scheduler.next_ready() {
                 Some(number) => number,
                 None if is_stopped => return Ok(Vec::new()),
                 None => tokio::select! {
@@ -165,7 +165,7 @@ impl Claims {
                         is_stopped = true;
                         continue;
                     }
-                    number = self.turns.next() => number?,
+                    number = self.scheduler.next() => number?,
                 },
             };
 
@@ -187,11 +187,16 @@ impl Claims {
             layout: group.topic.read_layout(None).await?,
             group,
             bytes_max,
-            usual_bytes: AtomicUsize::new(0),
+            expected_message_bytes: AtomicUsize::new(0),
         });
 
-        let mut claims =
-            Self { claimer, turns: PartitionScheduler::default(), count: batch, claiming: None, futile_claims: 0 };
+        let mut claims = Self {
+            claimer,
+            scheduler: PartitionScheduler::default(),
+            count: batch,
+            claiming: None,
+            consecutive_empty_claims: 0,
+        };
         claims.poll_partitions().await?;
         Ok(claims)
     }
@@ -202,7 +207,7 @@ impl Claims {
         fastrand::shuffle(&mut numbers);
         let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number))).await?;
 
-        self.turns = PartitionScheduler::default();
+        self.scheduler = PartitionScheduler::default();
         self.claiming = None;
         for (number, may_have_more) in numbers.into_iter().zip(found) {
             self.return_partition(number, may_have_more);
@@ -210,11 +215,11 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims up to so many messages in a partition that [`Self::turns`] has given out.
+    /// Claims up to so many messages in a partition that [`Self::scheduler`] has given out.
     pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
         self.count = count;
         self.claiming = Some(number);
-        if self.futile_claims >= CLAIMS_WITHOUT_BACKOFF_MAX {
+        if self.consecutive_empty_claims >= CLAIMS_WITHOUT_BACKOFF_MAX {
             sleep(CLAIM_BACKOFF).await;
         }
 
@@ -222,7 +227,7 @@ impl Claims {
         let releases = self.claimer.group.topic.client().backend.releases();
         let claimed = releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
         let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
-        self.futile_claims = if is_futile { self.futile_claims + 1 } else { 0 };
+        self.consecutive_empty_claims = if is_futile { self.consecutive_empty_claims + 1 } else { 0 };
 
         // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
         self.claiming = None;
@@ -233,10 +238,10 @@ impl Claims {
     fn return_partition(&mut self, number: usize, may_have_more: bool) {
         let Claimer { group, name, layout, .. } = &*self.claimer;
         if may_have_more {
-            self.turns.requeue(number);
+            self.scheduler.requeue(number);
         } else {
             let awaited = Awaited::Claimable(name.clone());
-            self.turns.wait(&group.topic, layout, number, awaited, self.count as u32, None);
+            self.scheduler.wait(&group.topic, layout, number, awaited, self.count as u32, None);
         }
     }
 }
@@ -268,7 +273,7 @@ struct Claimer {
     visibility: Ttl,
     bytes_max: usize,
     /// The bytes that it expects of a message; 0 until it has seen one.
-    usual_bytes: AtomicUsize,
+    expected_message_bytes: AtomicUsize,
 }
 
 /// The offsets of a claim, as far as their messages are read.
@@ -295,7 +300,7 @@ impl Claimer {
         }
 
         let average = head.bytes.checked_div(head.stored.count()).unwrap_or(0);
-        self.usual_bytes.fetch_max(average.try_into().unwrap_or(usize::MAX), Ordering::Relaxed);
+        self.expected_message_bytes.fetch_max(average.try_into().unwrap_or(usize::MAX), Ordering::Relaxed);
 
         let group = topic.read_group(partition, &self.name).await?;
         if !group.pending.is_empty() || head.stored.count_from(group.next) > 0 {
@@ -341,14 +346,14 @@ impl Claimer {
         let partition = &self.layout.partitions[number];
         let visibility = Duration::from_millis(self.visibility.millis());
         while !reading.unread.is_empty() {
-            let usual_bytes = Some(self.usual_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
+            let usual_bytes = Some(self.expected_message_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
             let fitting = self.bytes_max.saturating_sub(reading.bytes) / usual_bytes.unwrap_or(VALUE_BYTES_MAX);
             let round = reading.unread.iter().take(fitting.clamp(1, CONCURRENT_READS_MAX));
             let keys: Vec<_> = round.map(|(id, _)| partition.message(id.offset)).collect();
             let entries = join_all(keys.iter().map(|key| self.group.topic.read(key, None))).await;
 
             let longest = entries.iter().flatten().flatten().map(|entry| entry.value.as_bytes().len()).max();
-            self.usual_bytes.store(longest.or(usual_bytes).unwrap_or(0), Ordering::Relaxed);
+            self.expected_message_bytes.store(longest.or(usual_bytes).unwrap_or(0), Ordering::Relaxed);
 
             for entry in entries {
                 let entry = entry?;

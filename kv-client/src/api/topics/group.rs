@@ -246,7 +246,7 @@ impl Group {
         Ok(Disposition::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
     }
 
-    async fn settle_all(&self, mut ids: Vec<DeliveryId>, ending: &Disposition) -> Result<Vec<DeliveryId>> {
+    async fn settle_all(&self, mut ids: Vec<DeliveryId>, disposition: &Disposition) -> Result<Vec<DeliveryId>> {
         ids.sort_unstable();
         ids.dedup();
         let by_partition =
@@ -256,8 +256,8 @@ impl Group {
         // One late delivery makes the shard refuse its whole batch.
         let mut late = Vec::new();
         for (done, batch) in batches.into_iter().enumerate() {
-            if self.is_late(batch, ending).await.map_err(|error| partial_failure(error, done > 0))? {
-                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, ending)))
+            if self.is_late(batch, disposition).await.map_err(|error| partial_failure(error, done > 0))? {
+                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, disposition)))
                     .await
                     .map_err(|error| partial_failure(error, true))?;
                 late.extend(batch.iter().zip(each).filter(|(_, is_late)| *is_late).map(|(id, _)| *id));
@@ -266,18 +266,18 @@ impl Group {
         Ok(late)
     }
 
-    async fn is_late(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<bool> {
-        Ok(ignore_error(ErrorKind::Conflict, self.settle_batch(ids, ending).await)?.is_none())
+    async fn is_late(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<bool> {
+        Ok(ignore_error(ErrorKind::Conflict, self.settle_batch(ids, disposition).await)?.is_none())
     }
 
-    pub(super) async fn settle_batch(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<()> {
-        self.topic.client().transact(Transaction::new().on_topic(self.command(ids, ending))).await.map(drop)
+    pub(super) async fn settle_batch(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<()> {
+        self.topic.client().transact(Transaction::new().on_topic(self.command(ids, disposition))).await.map(drop)
     }
 
     /// The command for one or more deliveries of one partition.
-    pub(super) fn command(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<TopicPart> {
+    pub(super) fn command(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<TopicPart> {
         let name = name_of(&self.name)?;
-        let action = match ending {
+        let action = match disposition {
             &Disposition::Verdict(verdict) => TopicAction::Ack(
                 name,
                 ids.iter().map(|id| Settlement { offset: id.offset, token: id.token, verdict }).collect(),

@@ -33,7 +33,7 @@ pub(super) const SETTINGS: &str = "settings";
 /// The beginning of the settings, with the version of their format.
 const FORMAT: &str = "topic/1 id=";
 /// A listing reads so many keys before it leaps to the next topic.
-const LISTED_KEYS: u64 = 256;
+const LIST_PAGE_KEYS: u64 = 256;
 const CONCURRENT_DELETIONS_MAX: usize = 8;
 /// One transaction writes the settings, and then two keys for each partition.
 const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
@@ -64,7 +64,7 @@ impl Client {
         let mut names = BTreeSet::new();
         let mut after = Vec::new();
         loop {
-            let found = self.keys_below([TOPICS, prefix].concat()).after(&after).limit(LISTED_KEYS).await?;
+            let found = self.keys_below([TOPICS, prefix].concat()).after(&after).limit(LIST_PAGE_KEYS).await?;
             for KeyEntry { key, .. } in &found {
                 after = key.to_vec();
                 let Some((name, rest)) = str::from_utf8(&key[TOPICS.len()..]).ok().and_then(|key| key.split_once('/'))
@@ -76,7 +76,7 @@ impl Client {
                     after = [TOPICS.as_bytes(), name.as_bytes(), b"/\xff"].concat();
                 }
             }
-            if (found.len() as u64) < LISTED_KEYS {
+            if (found.len() as u64) < LIST_PAGE_KEYS {
                 return Ok(names.into_iter().collect());
             }
         }

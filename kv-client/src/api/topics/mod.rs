@@ -112,7 +112,7 @@ struct Handle {
     name: String,
     layout: Mutex<Option<Arc<Layout>>>,
     /// Counts the publishes without a key, which go to the partitions in turn.
-    turn: AtomicU32,
+    round_robin: AtomicU32,
 }
 
 impl Client {
@@ -120,8 +120,8 @@ impl Client {
     /// the right to read `topics/NAME/`; publishing and consuming need the right to write it.
     #[must_use]
     pub fn topic(&self, name: impl Into<String>) -> Topic {
-        let turn = fastrand::u32(..).into();
-        Topic(Arc::new(Handle { client: self.clone(), name: name.into(), layout: Mutex::default(), turn }))
+        let round_robin = fastrand::u32(..).into();
+        Topic(Arc::new(Handle { client: self.clone(), name: name.into(), layout: Mutex::default(), round_robin }))
     }
 }
 
@@ -174,7 +174,7 @@ impl Topic {
     /// Runs an action until the queue has deleted all messages that it frees. Returns the number of its changes.
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
-        let mut repeats = command_limit::CommandLimiter::default();
+        let mut limiter = command_limit::CommandLimiter::default();
         loop {
             let has_begun = action == TopicAction::Sweep;
             let result =
@@ -186,7 +186,7 @@ impl Topic {
             if !needs_sweep {
                 return Ok(changes);
             }
-            repeats.count(self, partition).await?;
+            limiter.count(self, partition).await?;
             action = TopicAction::Sweep;
         }
     }

@@ -200,7 +200,7 @@ impl Publish {
             (Some(first), _) => Ok(first),
             (None, Some(id)) => Ok(at(ring::position(id).0)),
             (None, None) => {
-                let turn = u64::from(self.topic.0.turn.fetch_add(1, Ordering::Relaxed));
+                let turn = u64::from(self.topic.0.round_robin.fetch_add(1, Ordering::Relaxed));
                 let mut in_turn = (turn..).take(layout.partitions.len()).map(at);
                 Ok(in_turn.find(|partition| !full.contains(partition)).unwrap_or(at(turn)))
             }

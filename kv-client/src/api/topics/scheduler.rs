@@ -40,7 +40,7 @@ pub(super) struct PartitionScheduler {
     planned: Vec<(usize, Backend, Wait)>,
     waits: JoinSet<(usize, Result<Option<Vec<Entry>>>)>,
     /// The messages that the waits of ready partitions have brought.
-    brought: BTreeMap<usize, Vec<Entry>>,
+    prefetched: BTreeMap<usize, Vec<Entry>>,
 }
 
 impl PartitionScheduler {
@@ -59,7 +59,7 @@ impl PartitionScheduler {
         for (number, waited) in first.into_iter().chain(std::iter::from_fn(|| self.waits.try_join_next())).flatten() {
             self.ready.push_back(number);
             match waited {
-                Ok(messages) => self.brought.extend(messages.map(|messages| (number, messages))),
+                Ok(messages) => self.prefetched.extend(messages.map(|messages| (number, messages))),
                 Err(error) => refusal = Some(error),
             }
         }
@@ -82,7 +82,7 @@ impl PartitionScheduler {
 
     /// The messages with which the wait of a partition has ended, if any.
     pub(super) fn take_prefetched(&mut self, number: usize) -> Option<Vec<Entry>> {
-        self.brought.remove(&number)
+        self.prefetched.remove(&number)
     }
 
     /// Takes a partition back that may have more.

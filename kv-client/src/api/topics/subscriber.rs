@@ -93,7 +93,7 @@ impl Subscribe {
                 vec![Cursor::default(); count]
             }
         };
-        let mut reads = PartitionReader { topic, layout, cursors, turns: PartitionScheduler::default() };
+        let mut reads = PartitionReader { topic, layout, cursors, scheduler: PartitionScheduler::default() };
         let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
         let starts: Vec<_> = stream::iter(starts).buffered(CONCURRENT_HEADS_MAX).try_collect().await?;
         let end = starts.iter().map(|(_, stored)| stored.end).max().unwrap_or(0);
@@ -105,7 +105,7 @@ impl Subscribe {
         for (number, (cursor, stored)) in starts.into_iter().enumerate() {
             stored_at_start.push(stored);
             reads.cursors[number] = cursor;
-            reads.turns.requeue(number);
+            reads.scheduler.requeue(number);
         }
 
         let position = Position { topic_id, cursors: reads.cursors.clone() };
@@ -126,7 +126,7 @@ struct PartitionReader {
     topic: Topic,
     layout: Arc<Layout>,
     cursors: Vec<Cursor>,
-    turns: PartitionScheduler,
+    scheduler: PartitionScheduler,
 }
 
 /// The next stored offsets of a partition.
@@ -143,8 +143,8 @@ impl BatchReader for PartitionReader {
     type Batch = Vec<Item>;
 
     async fn read(&mut self) -> Result<Vec<Item>> {
-        let number = self.turns.next().await?;
-        let batch = match self.turns.take_prefetched(number) {
+        let number = self.scheduler.next().await?;
+        let batch = match self.scheduler.take_prefetched(number) {
             Some(messages) => Ok(self.batch_of(number, &messages)),
             None => self.batch(number).await,
         };
@@ -153,9 +153,9 @@ impl BatchReader for PartitionReader {
         }
         let Cursor { next, last_hash } = self.cursors[number];
         if batch.as_ref().is_ok_and(|(_, end)| next < *end) {
-            self.turns.requeue(number);
+            self.scheduler.requeue(number);
         } else {
-            self.turns.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, Some(last_hash));
+            self.scheduler.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, Some(last_hash));
         }
         Ok(batch?.0)
     }

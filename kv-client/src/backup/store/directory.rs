@@ -22,7 +22,7 @@ use super::{
     files::{DAMAGED, HASHES, file_of_hash, is_file_name},
     is_hex,
     listing::{MANIFESTS, ORDER, PROTECTED},
-    lock::{RUNNING, STALE},
+    lock::{RUNNING, STALE_AFTER},
     orphans::{NO_ORPHANS, ORPHANS},
 };
 
@@ -165,7 +165,7 @@ impl Directory {
 
 fn is_stale(half: &DirEntry) -> bool {
     let age = half.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
-    age.is_some_and(|age| age >= STALE)
+    age.is_some_and(|age| age >= STALE_AFTER)
 }
 
 /// A sentence, if `/etc/fstab` has a mount point above this path at which nothing is mounted.

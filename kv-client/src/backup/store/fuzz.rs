@@ -55,7 +55,7 @@ async fn store_of(text: &str) -> Store {
 
     let StoreOptions { timeout, tracker, .. } = StoreOptions::default();
     let identities = keys::identities("").unwrap();
-    Store { place: Arc::new(StoreBackend::of(objects)), url: "memory".into(), timeout, identities, jobs: 1, tracker }
+    Store { backend: Arc::new(StoreBackend::of(objects)), url: "memory".into(), timeout, identities, jobs: 1, tracker }
 }
 
 /// Chooses backups in each way, and reads the newest one.

@@ -21,8 +21,8 @@ use super::{Store, failure::Cause, is_hex, path};
 use crate::backup::error::{Error, Result};
 
 pub(super) const RUNNING: &str = "running";
-const RENEW_EVERY: Duration = Duration::from_secs(10);
-pub(super) const STALE: Duration = Duration::from_secs(60);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(60);
 /// A term ends so long after its last good renewal began, well before others take the marker for stale.
 const VALID_FOR: Duration = Duration::from_secs(45);
 /// Two backups may see each other, so each tries so many times, after random pauses.
@@ -88,7 +88,7 @@ impl<'a> StoreLock<'a> {
         self.renew().await?;
         let renewals = async {
             loop {
-                sleep(RENEW_EVERY).await;
+                sleep(RENEW_INTERVAL).await;
                 self.renew().await?;
             }
         };
@@ -140,7 +140,7 @@ impl<'a> StoreLock<'a> {
             let now = now_of(others.remove(&self.name).as_ref());
             others.retain(|name, _| is_hex(name, 16));
 
-            if others.values().any(|other| other.size == 0 && age(other, now) < STALE) {
+            if others.values().any(|other| other.size == 0 && age(other, now) < STALE_AFTER) {
                 refusal =
                     format!("another backup is writing to {url}; wait for its end, or for a minute if it was killed");
                 lock(&self.state).renewed = None;
@@ -233,7 +233,14 @@ mod tests {
 
     fn store_of(objects: Arc<dyn object_store::ObjectStore>) -> Store {
         let (url, identities, tracker) = Default::default();
-        Store { place: Arc::new(StoreBackend::of(objects)), url, timeout: 2 * STALE, identities, jobs: 1, tracker }
+        Store {
+            backend: Arc::new(StoreBackend::of(objects)),
+            url,
+            timeout: 2 * STALE_AFTER,
+            identities,
+            jobs: 1,
+            tracker,
+        }
     }
 
     /// Works while each write of the store takes so long, for the first 20 s or for ever. Returns whether its term lasted.
@@ -244,12 +251,12 @@ mod tests {
         let work = async {
             let term = holder.renew().await?;
             objects.config_mut(|config| config.wait_put_per_call = Duration::from_secs(seconds));
-            sleep(2 * RENEW_EVERY).await;
+            sleep(2 * RENEW_INTERVAL).await;
             if heals {
                 objects.config_mut(|config| config.wait_put_per_call = Duration::ZERO);
             }
 
-            sleep(VALID_FOR - RENEW_EVERY).await;
+            sleep(VALID_FOR - RENEW_INTERVAL).await;
             let has_lasted = holder.is_in(term);
             assert_eq!(holder.renew().await? == term, has_lasted);
             Ok(has_lasted)
@@ -269,7 +276,7 @@ mod tests {
         let store = store_of(Arc::new(InMemory::new()));
         let sleeper = StoreLock::new(&store);
         let term = sleeper.renew().await.unwrap();
-        lock(&sleeper.state).renewed = Some(Moment(Instant::now(), SystemTime::now() - STALE));
+        lock(&sleeper.state).renewed = Some(Moment(Instant::now(), SystemTime::now() - STALE_AFTER));
         assert!(!sleeper.is_in(term));
 
         store.delete(&sleeper.path).await.unwrap();

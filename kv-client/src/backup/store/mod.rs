@@ -97,7 +97,7 @@ impl Default for StoreOptions {
 /// A directory or an object store with backups.
 #[derive(Clone)]
 pub struct Store {
-    place: Arc<StoreBackend>,
+    backend: Arc<StoreBackend>,
     url: Arc<str>,
     timeout: Duration,
     identities: Identities,
@@ -168,7 +168,7 @@ impl Store {
                 StoreBackend { cloud: Some(cloud), ..StoreBackend::of(objects) }
             }
         };
-        Ok(Self { place: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
+        Ok(Self { backend: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
     }
 
     /// Its URL, for messages.

@@ -31,7 +31,7 @@ impl Store {
     pub(crate) async fn predecessor(&self, cluster: ClusterId, lock: &StoreLock<'_>) -> Result<Predecessor> {
         let term = lock.term();
         let all = self.manifests().await?;
-        if let Some(directory) = self.place.directory.as_ref().filter(|_| all.is_empty()) {
+        if let Some(directory) = self.backend.directory.as_ref().filter(|_| all.is_empty()) {
             self.tracker.warn(directory.first_backup_notice());
         }
         all.iter()

@@ -154,9 +154,9 @@ impl Store {
         let previewing = async {
             let files = self.files().await?;
             // The lock is not taken, so that reading is enough.
-            let division = self.plan_prune(&pruning, &files, &StoreLock::new(self)).await?;
-            let removed = division.old.iter().map(|listed| listed.id.clone()).collect();
-            Ok(Pruned { removed, kept: division.kept.len(), freed_bytes: division.unneeded_bytes(&files) })
+            let plan = self.plan_prune(&pruning, &files, &StoreLock::new(self)).await?;
+            let removed = plan.old.iter().map(|listed| listed.id.clone()).collect();
+            Ok(Pruned { removed, kept: plan.kept.len(), freed_bytes: plan.unneeded_bytes(&files) })
         };
         self.tracker.run(Box::pin(previewing)).await
     }
@@ -182,7 +182,7 @@ impl Store {
 
             let mut pins = self.pins(&lock).await?;
             pins.retain(|pin| doomed.contains_key(&pin.backup));
-            if let Some(Pin { backup, .. }) = pins.iter().find(|pin| pin.holds && !ends_pins) {
+            if let Some(Pin { backup, .. }) = pins.iter().find(|pin| pin.is_active && !ends_pins) {
                 let advice = "if that restore has ended or is given up, add --force";
                 return Err(Error::Invalid(format!(
                     "a restore of backup {backup} has begun within two days; {advice}"
@@ -220,7 +220,7 @@ impl Store {
             if !self.prune_in_one_term(pruning, lock, &mut pruned).await? {
                 continue;
             }
-            if pruned.freed_bytes > 0 && self.place.is_versioned.load(Ordering::Relaxed) {
+            if pruned.freed_bytes > 0 && self.backend.is_versioned.load(Ordering::Relaxed) {
                 let advice = "unless a lifecycle rule expires its noncurrent versions";
                 self.tracker.warn(format!("the bucket keeps versions, so removed files free no space {advice}"));
             }
@@ -238,50 +238,49 @@ impl Store {
     ) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
-        let division = self.plan_prune(pruning, &files, lock).await?;
-        pruned.kept = division.kept.len();
+        let plan = self.plan_prune(pruning, &files, lock).await?;
+        pruned.kept = plan.kept.len();
 
-        let old_manifests = division.old.iter().map(|listed| listed.object.location.clone()).collect();
+        let old_manifests = plan.old.iter().map(|listed| listed.object.location.clone()).collect();
         if !self.delete_all(MANIFESTS, old_manifests, lock, term).await? {
             return Ok(false);
         }
-        pruned.removed.extend(division.old.iter().map(|listed| listed.id.clone()));
+        pruned.removed.extend(plan.old.iter().map(|listed| listed.id.clone()));
 
         // Nothing tells any more which files a pinned backup without a manifest has.
-        let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.holds);
-        if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !division.kept.contains(&pin.backup)) {
+        let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.is_active);
+        if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !plan.kept.contains(&pin.backup)) {
             self.tracker.warn(format!(
                 "no file is removed, since a restore may still read the removed backup {backup}; if none does, delete {object}"
             ));
             return Ok(true);
         }
-        let hashes = matching_paths(&files.hashes, |name| {
-            file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name))
-        });
+        let hashes =
+            matching_paths(&files.hashes, |name| file_of_hash(name).is_some_and(|file| plan.is_unneeded(&file.name)));
         if !self.delete_all(HASHES, hashes, lock, term).await? || lock.renew().await? != term {
             return Ok(false);
         }
 
         // In a term without a marker, a backup may have come and gone while the hashes were still there.
         let left = self.manifests().await?;
-        if left.iter().any(|listed| !division.kept.contains(&listed.id)) {
+        if left.iter().any(|listed| !plan.kept.contains(&listed.id)) {
             return Ok(false);
         }
         let is_ranked = |id: &str| left.iter().any(|listed| listed.id == id && listed.rank != listed.time);
         let ranks = self.objects_in(ORDER).await?;
         let steps = [
-            (BACKUP_DIRECTORY, matching_paths(&files.files, |name| division.is_unneeded(name))),
-            (DAMAGED, matching_paths(&files.damaged, |name| division.is_unneeded(name))),
+            (BACKUP_DIRECTORY, matching_paths(&files.files, |name| plan.is_unneeded(name))),
+            (DAMAGED, matching_paths(&files.damaged, |name| plan.is_unneeded(name))),
             (ORDER, matching_paths(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
-            (ORPHANS, division.ended_orphan_lists.clone()),
-            (PROTECTED, division.ended_protections.clone()),
+            (ORPHANS, plan.ended_orphan_lists.clone()),
+            (PROTECTED, plan.ended_protections.clone()),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
         ];
         for (folder, objects) in steps {
             if !self.delete_all(folder, objects, lock, term).await? {
                 return Ok(false);
             }
-            pruned.freed_bytes += if folder == BACKUP_DIRECTORY { division.unneeded_bytes(&files) } else { 0 };
+            pruned.freed_bytes += if folder == BACKUP_DIRECTORY { plan.unneeded_bytes(&files) } else { 0 };
         }
         self.in_directory("delete in", |directory| directory.remove_partial_files()).await?;
         Ok(true)
@@ -303,10 +302,10 @@ impl Store {
         }
 
         let mut kept = self.kept_by_rules(pruning, &all, files).await?;
-        kept.extend(self.pins(lock).await?.into_iter().filter(|pin| pin.holds).map(|pin| pin.backup));
+        kept.extend(self.pins(lock).await?.into_iter().filter(|pin| pin.is_active).map(|pin| pin.backup));
 
         let ended_protections = missing.into_values().map(|marker| marker.location).collect();
-        let mut division = PrunePlan { needed: pruning.spared.clone(), ended_protections, ..PrunePlan::default() };
+        let mut plan = PrunePlan { needed: pruning.spared.clone(), ended_protections, ..PrunePlan::default() };
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();
         all.reverse();
@@ -326,25 +325,25 @@ impl Store {
                 ));
             }
             if is_kept || is_last_useful {
-                division.needed.extend(backup.manifest.files().map(|file| file.name.clone()));
-                division.kept.insert(backup.id);
+                plan.needed.extend(backup.manifest.files().map(|file| file.name.clone()));
+                plan.kept.insert(backup.id);
             }
         }
         drop(backups);
-        all.retain(|listed| !division.kept.contains(&listed.id));
-        division.old = all;
+        all.retain(|listed| !plan.kept.contains(&listed.id));
+        plan.old = all;
 
         let now = lock.now(&self.objects_in(RUNNING).await?);
-        self.spare(self.orphans(now, pruning.removes_orphans).await?, files, &mut division);
-        Ok(division)
+        self.spare(self.orphans(now, pruning.removes_orphans).await?, files, &mut plan);
+        Ok(plan)
     }
 
-    fn spare(&self, orphans: Orphans, files: &Files, division: &mut PrunePlan) {
-        let unneeded_bytes = division.unneeded_bytes(files);
-        division.needed.extend(orphans.files);
-        division.ended_orphan_lists = orphans.ended_lists;
+    fn spare(&self, orphans: Orphans, files: &Files, plan: &mut PrunePlan) {
+        let unneeded_bytes = plan.unneeded_bytes(files);
+        plan.needed.extend(orphans.files);
+        plan.ended_orphan_lists = orphans.ended_lists;
 
-        let spared_bytes = unneeded_bytes - division.unneeded_bytes(files);
+        let spared_bytes = unneeded_bytes - plan.unneeded_bytes(files);
         if spared_bytes > 0 {
             self.tracker.warn(format!(
                 "{} of files stay for {ORPHAN_DAYS} days after their manifests went missing; {}",
@@ -370,10 +369,10 @@ impl Store {
                 kept.insert(backup.id);
                 continue;
             }
-            let is_whole = backup.manifest.files().all(|file| files.seems_intact(file));
+            let is_intact = backup.manifest.files().all(|file| files.seems_intact(file));
             let (ids, candidates) = clusters.entry(backup.cluster).or_default();
             ids.push(backup.id);
-            candidates.push(Candidate { time: backup.time, is_whole });
+            candidates.push(Candidate { time: backup.time, is_intact });
         }
 
         for (ids, candidates) in clusters.values() {
@@ -407,7 +406,7 @@ impl Store {
         let now = lock.now(&markers);
         let pins = markers.into_iter().filter_map(|(name, marker)| {
             let (backup, _) = name.strip_prefix(PIN)?.split_once('-')?;
-            Some(Pin { backup: backup.to_owned(), holds: age(&marker, now) < PIN_TIME, object: marker.location })
+            Some(Pin { backup: backup.to_owned(), is_active: age(&marker, now) < PIN_TIME, object: marker.location })
         });
         Ok(pins.collect())
     }
@@ -417,7 +416,7 @@ struct Pin {
     backup: String,
     object: Path,
     /// False once it has run out.
-    holds: bool,
+    is_active: bool,
 }
 
 fn matching_paths(objects: &BTreeMap<String, ObjectMeta>, is_meant: impl Fn(&str) -> bool) -> Vec<Path> {

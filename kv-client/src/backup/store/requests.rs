@@ -34,18 +34,18 @@ const LAST_ATTEMPT_GRACE: Duration = Duration::from_secs(1);
 /// A request without an answer is sent so many times within the timeout.
 const SENDS_MAX: u32 = 4;
 /// A longer write may be slow without being lost, so it is not sent beside itself.
-const SHORT_BYTES_MAX: usize = 256 * 1024;
+const HEDGED_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) type RequestResult<T> = Result<T, Failure>;
 
 impl Store {
     pub(super) fn objects(&self) -> &Arc<dyn ObjectStore> {
-        self.place.with_checksums.get().unwrap_or(&self.place.objects)
+        self.backend.with_checksums.get().unwrap_or(&self.backend.objects)
     }
 
     /// Whether a request has found the store full since the last call.
     pub(crate) fn take_was_full(&self) -> bool {
-        self.place.was_full.swap(false, Ordering::Relaxed)
+        self.backend.was_full.swap(false, Ordering::Relaxed)
     }
 
     /// Waits for work that makes up to so many requests in turn. The verb says in an error what could not be done.
@@ -61,7 +61,7 @@ impl Store {
             Ok(Err(error)) => Failure::new(&format!("{verb} {}", self.url), &error, self.timeout),
             Err(_) => Failure::timed_out(&format!("{verb} {}", self.url), self.timeout),
         };
-        self.place.was_full.fetch_or(failure.cause == Cause::Full, Ordering::Relaxed);
+        self.backend.was_full.fetch_or(failure.cause == Cause::Full, Ordering::Relaxed);
         Err(failure)
     }
 
@@ -76,7 +76,7 @@ impl Store {
 
     /// Sends a request again while it has no answer, and takes the first answer of any.
     async fn hedged<F: Future>(&self, request: impl Fn() -> F) -> F::Output {
-        let sends_max = if self.place.cloud.is_some() { SENDS_MAX } else { 1 };
+        let sends_max = if self.backend.cloud.is_some() { SENDS_MAX } else { 1 };
         let mut sent = FuturesUnordered::new();
         loop {
             if sent.len() < sends_max as usize {
@@ -129,7 +129,7 @@ impl Store {
     async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
         let get = || if_found(self.objects().get_opts(object, GetOptions::new().with_range(range.clone())));
         let Some(answer) = self.wait_for("read", 1, self.hedged(get)).await? else { return Ok(None) };
-        if self.place.cloud.is_none() {
+        if self.backend.cloud.is_none() {
             return self.wait_for("read", 1, answer.bytes()).await.map(Some);
         }
 
@@ -152,7 +152,7 @@ impl Store {
 
         let put = || self.objects().put(&object, bytes.clone().into());
         let written = match bytes.len() {
-            ..=SHORT_BYTES_MAX => self.request_with_retries("write to", put).await,
+            ..=HEDGED_BYTES_MAX => self.request_with_retries("write to", put).await,
             _ => self.retry_broken_connections(|| self.wait_for("write to", 1, put())).await,
         };
         let written = match written {
@@ -163,18 +163,18 @@ impl Store {
         }?;
 
         // Google gives every object a generation, with or without versioning.
-        let may_have_versions = self.place.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
+        let may_have_versions = self.backend.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
         let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
-        self.place.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
+        self.backend.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
         self.chown_to_owner(&object).await
     }
 
     /// A bucket with Object Lock answers 400 to an upload without a checksum. Some other stores refuse one that has it. So
     /// the first write finds out which kind this is.
     async fn put_with_checksum(&self, object: &Path, bytes: Bytes) -> Option<PutResult> {
-        let checked = self.place.cloud.as_ref().filter(|cloud| cloud.vendor == Vendor::S3)?.open(true).ok()?;
+        let checked = self.backend.cloud.as_ref().filter(|cloud| cloud.vendor == Vendor::S3)?.open(true).ok()?;
         let written = self.request_with_retries("write to", || checked.put(object, bytes.clone().into())).await.ok()?;
-        self.place.with_checksums.get_or_init(|| checked);
+        self.backend.with_checksums.get_or_init(|| checked);
         Some(written)
     }
 
@@ -198,7 +198,7 @@ impl Store {
         verb: &str,
         work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
     ) -> RequestResult<Option<T>> {
-        let Some(directory) = self.place.directory.clone() else { return Ok(None) };
+        let Some(directory) = self.backend.directory.clone() else { return Ok(None) };
         let working = spawn_blocking(move || work(&directory));
         self.wait_for(verb, 1, async { working.await? }).await.map(Some)
     }

@@ -39,7 +39,7 @@ impl Retention {
 pub(super) struct Candidate {
     pub(super) time: SystemTime,
     /// False if it has known damage.
-    pub(super) is_whole: bool,
+    pub(super) is_intact: bool,
 }
 
 /// Applies the rules to the backups of one cluster, in the order in which they were taken. Returns the indexes of those that stay.
@@ -48,7 +48,7 @@ pub(super) fn kept_by(retention: &Retention, backups: &[Candidate]) -> BTreeSet<
     if retention.keeps_all() {
         return (0..all.len()).collect();
     }
-    let whole: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_whole).collect();
+    let whole: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_intact).collect();
 
     // A doubtful backup may still be of use, so it stays as long as any other would, but beside the one that it would replace.
     let mut kept = apply(retention, &all);
@@ -139,7 +139,7 @@ mod tests {
         let first = humantime::parse_rfc3339("2027-01-01T00:30:00Z").unwrap();
         let mut backups = Vec::new();
         for hour in hours {
-            backups.push(Candidate { time: first + Duration::from_secs(hour * HOUR_SECONDS), is_whole: true });
+            backups.push(Candidate { time: first + Duration::from_secs(hour * HOUR_SECONDS), is_intact: true });
             backups = kept_by(&retention, &backups).into_iter().map(|index| backups[index]).collect();
         }
         backups

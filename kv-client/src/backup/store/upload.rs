@@ -169,7 +169,7 @@ impl<'a> Uploads<'a> {
 
     pub(crate) fn begin(&self, shard: ShardId, file: &FileDescription) -> Result<Upload<'_>> {
         let name = format!("{}-{:016x}", self.source(shard, file), fastrand::u64(..));
-        let part_bytes = match self.store.place.directory {
+        let part_bytes = match self.store.backend.directory {
             Some(_) => SYNCED_PART_BYTES as usize,
             None => PART_BYTES.max(file.bytes / PARTS_MAX) as usize,
         };
@@ -245,7 +245,7 @@ impl Upload<'_> {
     async fn has_arrived(&mut self) -> bool {
         let store = self.uploads.store;
         // A file in a directory may be there without being durable.
-        if store.place.cloud.is_none() {
+        if store.backend.cloud.is_none() {
             return false;
         }
         let found = store.head(&path(BACKUP_DIRECTORY, &self.file.name)).await;

@@ -11,7 +11,7 @@ use std::{
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// A bit for each signal that the command has listened for. As the handler does, it stays for good.
-static TAKEN: AtomicU64 = AtomicU64::new(0);
+static HANDLED_SIGNALS: AtomicU64 = AtomicU64::new(0);
 
 fn bit(kind: SignalKind) -> u64 {
     1 << kind.as_raw_value()
@@ -19,7 +19,7 @@ fn bit(kind: SignalKind) -> u64 {
 
 /// Listens for a signal, which from now on does not end the process.
 pub(crate) fn listen(kind: SignalKind) -> io::Result<Signal> {
-    signal(kind).inspect(|_| _ = TAKEN.fetch_or(bit(kind), Ordering::Relaxed))
+    signal(kind).inspect(|_| _ = HANDLED_SIGNALS.fetch_or(bit(kind), Ordering::Relaxed))
 }
 
 /// Waits for SIGINT.
@@ -60,7 +60,7 @@ pub(crate) fn emulate_default_handlers() -> io::Result<()> {
         let mut signal = runtime.block_on(async { signal(kind) })?;
         runtime.spawn(async move {
             while signal.recv().await.is_some() {
-                if TAKEN.load(Ordering::Relaxed) & bit(kind) == 0 {
+                if HANDLED_SIGNALS.load(Ordering::Relaxed) & bit(kind) == 0 {
                     std::process::exit(128 + kind.as_raw_value());
                 }
             }

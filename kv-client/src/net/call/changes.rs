@@ -38,9 +38,10 @@ impl Cluster {
             let Next::Send(sending) = execution.next().await? else { continue };
             // A replica without changes would wait for some. A short deadline makes it answer soon, and the client
             // still waits for the full time.
-            let told = if request.after.is_some() { deadline.min(Instant::now() + timeout) } else { deadline };
+            let server_deadline =
+                if request.after.is_some() { deadline.min(Instant::now() + timeout) } else { deadline };
             let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
-            let Some(result) = execution.send_with_server_deadline(&sending, operation, told).await else {
+            let Some(result) = execution.send_with_server_deadline(&sending, operation, server_deadline).await else {
                 continue;
             };
 
@@ -53,7 +54,7 @@ impl Cluster {
                     return Ok(changes);
                 }
                 Err(error) => {
-                    if error.kind() == ErrorKind::Timeout && told < deadline {
+                    if error.kind() == ErrorKind::Timeout && server_deadline < deadline {
                         timeout *= 2;
                     }
                     execution.record_rejection(error);

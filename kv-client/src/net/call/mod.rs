@@ -87,7 +87,7 @@ struct Execution {
     leaderless: Option<Arc<str>>,
     /// The key's current entry, if the last answer was a conflict that included it.
     current_entry: Option<Box<Entry>>,
-    was_turned_away: bool,
+    was_stream_denied: bool,
     /// The newest stream on which the operation may be sent.
     streams_max: StreamOrdinal,
 }
@@ -110,7 +110,7 @@ impl Execution {
             unreachable: None,
             leaderless: None,
             current_entry: None,
-            was_turned_away: false,
+            was_stream_denied: false,
             streams_max: StreamOrdinal::ANY,
         }
     }
@@ -187,22 +187,22 @@ impl Execution {
     /// Sends the operation once. `None` if there is no result; then [`next`](Self::next) decides how to go on.
     fn send(
         &mut self,
-        sending: &PlannedAttempt,
+        planned: &PlannedAttempt,
         operation: v1::op::Operation,
     ) -> impl Future<Output = Option<Option<v1::result::Result>>> {
-        self.send_with_server_deadline(sending, operation, self.deadline)
+        self.send_with_server_deadline(planned, operation, self.deadline)
     }
 
     /// The same, and the node is told this deadline. The wait for its answer does not depend on it.
     async fn send_with_server_deadline(
         &mut self,
-        sending: &PlannedAttempt,
+        planned: &PlannedAttempt,
         operation: v1::op::Operation,
-        told: Instant,
+        server_deadline: Instant,
     ) -> Option<Option<v1::result::Result>> {
         let (lane, wait) = match &operation {
             v1::op::Operation::AwaitMessages(wait) => {
-                let Some(lane) = self.cluster.lane_for_wait(sending.node) else {
+                let Some(lane) = self.cluster.lane_for_wait(planned.node) else {
                     self.last = Some(Failure::TooManyWaits);
                     return None;
                 };
@@ -211,27 +211,27 @@ impl Execution {
             v1::op::Operation::Snapshot(_) => (Lane::Calls, CUT_WAIT),
             _ => (Lane::Calls, Duration::ZERO),
         };
-        let Some(link) = self.cluster.link(sending.node, lane) else {
+        let Some(link) = self.cluster.link(planned.node, lane) else {
             let failure = LinkError::NotSent("it has not announced an address for clients yet".into());
-            return self.end_wait(sending, Err(failure), None);
+            return self.end_wait(planned, Err(failure), None);
         };
 
-        let timeout = self.begin_wait(sending, wait, Instant::now());
-        let result = link.call(self.pending(sending, operation, told), timeout).await;
-        self.end_wait(sending, result, Some(link.address()))
+        let timeout = self.begin_wait(planned, wait, Instant::now());
+        let result = link.call(self.pending(planned, operation, server_deadline), timeout).await;
+        self.end_wait(planned, result, Some(link.address()))
     }
 
     #[inline]
-    fn pending(&self, sending: &PlannedAttempt, operation: v1::op::Operation, told: Instant) -> PendingOp {
-        let pending = PendingOp::new(UserId::NOBODY, (sending.shard, sending.epoch), operation, told);
+    fn pending(&self, planned: &PlannedAttempt, operation: v1::op::Operation, server_deadline: Instant) -> PendingOp {
+        let pending = PendingOp::new(UserId::NOBODY, (planned.shard, planned.epoch), operation, server_deadline);
         PendingOp { streams_max: self.streams_max, ..pending }
     }
 
     /// Begins the wait for the answer to an attempt, which the node may hold back for `wait`.
-    fn begin_wait(&mut self, sending: &PlannedAttempt, wait: Duration, now: Instant) -> ResponseTimeout {
+    fn begin_wait(&mut self, planned: &PlannedAttempt, wait: Duration, now: Instant) -> ResponseTimeout {
         // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
         self.expects_answer = wait.is_zero();
-        let until = (now + (sending.response_timeout + wait)).min(self.deadline);
+        let until = (now + (planned.response_timeout + wait)).min(self.deadline);
         ResponseTimeout::new(now, until, self.expects_answer && self.attempt.ends_at_silence())
             .extend_during_transfers(self.deadline)
     }
@@ -239,21 +239,21 @@ impl Execution {
     /// Ends that wait. Returns the same as [`send`](Self::send).
     fn end_wait(
         &mut self,
-        sending: &PlannedAttempt,
+        planned: &PlannedAttempt,
         result: LinkResult,
         address: Option<&str>,
     ) -> Option<Option<v1::result::Result>> {
         self.expects_answer = false;
-        result.map_err(|failure| self.record_failure(sending, failure, address)).ok()
+        result.map_err(|failure| self.record_failure(planned, failure, address)).ok()
     }
 
     /// Records why an attempt has no result.
-    fn record_failure(&mut self, sending: &PlannedAttempt, failure: LinkError, address: Option<&str>) {
+    fn record_failure(&mut self, planned: &PlannedAttempt, failure: LinkError, address: Option<&str>) {
         self.cluster.check_runtime();
 
         // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
         // earlier failure is kept, since it explains more.
-        let was_short = sending.response_timeout < RESPONSE_TIMEOUT_MIN && Instant::now() >= self.deadline;
+        let was_short = planned.response_timeout < RESPONSE_TIMEOUT_MIN && Instant::now() >= self.deadline;
         if was_short && matches!(failure, LinkError::NotSent(_) | LinkError::Congested) {
             self.last = Some(Failure::NotSent);
             return;
@@ -264,7 +264,7 @@ impl Execution {
         self.last = Some(match failure {
             LinkError::NotSent(reason) => {
                 self.unreachable = Some(match address {
-                    Some(address) => self.cluster.record_unreachable(sending.node, address, reason),
+                    Some(address) => self.cluster.record_unreachable(planned.node, address, reason),
                     None => reason,
                 });
                 Failure::NodeDown
@@ -274,8 +274,8 @@ impl Execution {
                 Failure::ConnectionLost
             }
             // One node may have missed a change of the users, so the operation gets a second attempt.
-            LinkError::StreamDenied(reason) if !self.was_turned_away => {
-                self.was_turned_away = true;
+            LinkError::StreamDenied(reason) if !self.was_stream_denied => {
+                self.was_stream_denied = true;
                 self.unreachable = Some(reason);
                 Failure::NodeDown
             }

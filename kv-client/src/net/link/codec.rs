@@ -24,7 +24,7 @@ use super::outgoing::Outgoing;
 use crate::net::convert::estimated_bytes;
 
 /// A longer operation is encoded in place, since its second copy would cost more than it saves.
-const SHORT_BYTES_MAX: usize = 4_096;
+const SMALL_OP_BYTES_MAX: usize = 4_096;
 
 /// The tag of the field `batch`, in the messages of both directions.
 const BATCH_TAG: u8 = 0x12;
@@ -60,7 +60,7 @@ impl Codec for BatchCodec {
 
 #[derive(Default)]
 struct BatchEncoder {
-    short: Vec<u8>,
+    scratch: Vec<u8>,
 }
 
 impl BatchEncoder {
@@ -74,14 +74,14 @@ impl BatchEncoder {
         buffer.reserve(length);
 
         for op in ops {
-            if op.operation.as_ref().is_some_and(|operation| estimated_bytes(operation) > SHORT_BYTES_MAX) {
+            if op.operation.as_ref().is_some_and(|operation| estimated_bytes(operation) > SMALL_OP_BYTES_MAX) {
                 buffer.put_u8(OP_TAG);
                 op.encode_length_delimited(buffer)?;
             } else {
-                self.short.clear();
-                self.short.push(OP_TAG);
-                op.encode_length_delimited(&mut self.short)?;
-                buffer.put_slice(&self.short);
+                self.scratch.clear();
+                self.scratch.push(OP_TAG);
+                op.encode_length_delimited(&mut self.scratch)?;
+                buffer.put_slice(&self.scratch);
             }
         }
         Ok(())

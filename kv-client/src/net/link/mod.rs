@@ -73,13 +73,13 @@ impl ResponseTimeout {
     }
 
     /// The end of the wait unless more comes from the node, and whether that end is due to silence.
-    fn end(self, heard_at: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
+    fn end(self, last_contact: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
         let mut until = self.until;
         if let Some(progress_at) = progress_at {
             until = until.max(progress_at + RESPONSE_GRACE).min(self.until_max);
         }
 
-        let silent_at = heard_at.unwrap_or(self.began).max(self.began) + SILENCE_TIMEOUT;
+        let silent_at = last_contact.unwrap_or(self.began).max(self.began) + SILENCE_TIMEOUT;
         if self.ends_at_silence && silent_at < until { (silent_at, true) } else { (until, false) }
     }
 }

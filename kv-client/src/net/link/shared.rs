@@ -72,7 +72,7 @@ pub(super) struct Shared {
     /// Notified when an operation enters the queue while no stream is open.
     demand: Notify,
     /// Notified when `check_at` has become earlier.
-    hurry: Notify,
+    timer_wakeup: Notify,
 }
 
 struct State {
@@ -93,7 +93,7 @@ struct State {
     check_at: Option<Instant>,
     pacing: Pacing,
     /// The time of the node's last message.
-    heard_at: Option<Instant>,
+    last_contact: Option<Instant>,
     /// The time at which a slow transfer last made progress, in either direction.
     progress_at: Option<Instant>,
     /// The time at which the node's next message began to arrive.
@@ -116,13 +116,13 @@ impl Shared {
             outstanding: 0,
             check_at: None,
             pacing: Pacing::new(flavor),
-            heard_at: None,
+            last_contact: None,
             progress_at: None,
             first_part_at: None,
             sender: None,
             closed: false,
         };
-        Self { address, state: Mutex::new(state), demand: Notify::new(), hurry: Notify::new() }
+        Self { address, state: Mutex::new(state), demand: Notify::new(), timer_wakeup: Notify::new() }
     }
 
     /// Puts an operation into the queue and returns its key. Without room, it fails the operation at once.
@@ -161,7 +161,7 @@ impl Shared {
             self.demand.notify_one();
         }
         if is_earliest {
-            self.hurry.notify_one();
+            self.timer_wakeup.notify_one();
         }
         Some(key)
     }
@@ -175,10 +175,10 @@ impl Shared {
     pub(super) async fn run_timeouts(self: Arc<Self>) {
         loop {
             let Some(check_at) = self.lock().check_at else {
-                self.hurry.notified().await;
+                self.timer_wakeup.notified().await;
                 continue;
             };
-            if timeout_at(check_at, self.hurry.notified()).await.is_ok() {
+            if timeout_at(check_at, self.timer_wakeup.notified()).await.is_ok() {
                 continue;
             }
 
@@ -232,7 +232,7 @@ impl Shared {
     pub(super) fn record_progress(&self) {
         let mut state = self.lock();
         state.progress_at = Some(Instant::now());
-        state.heard_at = state.progress_at;
+        state.last_contact = state.progress_at;
     }
 
     /// Waits until the queue has an operation.
@@ -255,7 +255,7 @@ impl Shared {
         let mut state = self.lock();
         state.ordinal = ordinal;
         state.outstanding_max = Some(outstanding_max);
-        state.heard_at = Some(Instant::now());
+        state.last_contact = Some(Instant::now());
         state.first_part_at = None;
         wake(state);
     }
@@ -293,7 +293,7 @@ impl Shared {
         let mut state = self.lock();
         let replies: Vec<_> =
             results.iter().map(|result| state.take_answered(KeyData::from_ffi(result.id).into())).collect();
-        state.heard_at = Some(Instant::now());
+        state.last_contact = Some(Instant::now());
         state.first_part_at = None;
         state.pacing.release();
         let is_something_held = state.queued() > 0;
@@ -454,7 +454,7 @@ impl State {
     /// The [end](ResponseTimeout::end) of an operation's wait, if its caller waits. Any message of the node shows that it is
     /// alive, also one for another caller.
     fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
-        slot.reply.as_ref().map(|_| slot.timeout.end(self.heard_at, self.progress_at))
+        slot.reply.as_ref().map(|_| slot.timeout.end(self.last_contact, self.progress_at))
     }
 
     /// Withdraws the operations whose patience has ended, and plans the next check.

@@ -19,13 +19,13 @@ use crate::net::{
 };
 
 /// Shortest time between two fetches of a newer map.
-const REFRESH_PAUSE: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Fetches at that pace while a node contradicts the map. A node that is cut off may do so for long.
-const DOUBTING_ROUNDS_QUICK: u32 = 10;
+const FAST_REFRESH_ROUNDS: u32 = 10;
 /// Longest pause between two fetches while a node contradicts the map, and between two subscriptions that fail.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A client subscribes after this long without a stream, and takes at most one map in this time.
-const SUBSCRIPTION_PAUSE: Duration = Duration::from_secs(1);
+const SUBSCRIPTION_DELAY: Duration = Duration::from_secs(1);
 
 /// The answer of a node.
 pub(crate) struct MapResponse {
@@ -47,12 +47,12 @@ async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dia
         doubting_rounds = if routing.is_map_disputed() { doubting_rounds + 1 } else { 0 };
         match doubting_rounds {
             0 => routing.map_wanted.notified().await,
-            1..=DOUBTING_ROUNDS_QUICK => {}
+            1..=FAST_REFRESH_ROUNDS => {}
             _ => drop(timeout(BACKOFF_MAX, routing.map_wanted.notified()).await),
         }
         fetch(routing, endpoints, dialer).await;
         // While a node is down, every failed call wants a newer map. This limits the rate.
-        sleep(REFRESH_PAUSE).await;
+        sleep(REFRESH_INTERVAL_MIN).await;
     }
 }
 
@@ -76,7 +76,7 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     while let Ok(Some((address, found))) = timeout_at(until, asked.next()).await {
         match found {
             Ok(found) if found.cluster == routing.cluster() => {
-                until = until.min(Instant::now() + REFRESH_PAUSE);
+                until = until.min(Instant::now() + REFRESH_INTERVAL_MIN);
                 routing.node_answered_at(found.node, address);
                 if let Err(error) = routing.handle_map_response(found.node, found.map) {
                     tracing::warn!(error, address, "a node sent a map that can't be used");
@@ -92,12 +92,12 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
 async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     let has_stream = async || {
         while !routing.streams.is_any_open() {
-            sleep(SUBSCRIPTION_PAUSE).await;
+            sleep(SUBSCRIPTION_DELAY).await;
         }
     };
     let mut failures = 0_u32;
     loop {
-        sleep((SUBSCRIPTION_PAUSE * failures.max(1)).min(BACKOFF_MAX)).await;
+        sleep((SUBSCRIPTION_DELAY * failures.max(1)).min(BACKOFF_MAX)).await;
         if routing.streams.is_any_open() {
             failures = 0;
             continue;
@@ -134,7 +134,7 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
         // The call would bring a whole map for each change. Ending it after one map skips those that come during the
         // pause.
         drop(maps);
-        sleep(SUBSCRIPTION_PAUSE).await;
+        sleep(SUBSCRIPTION_DELAY).await;
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct Routing {
     gaps: AtomicU64,
     epoch: Instant,
     /// The router's time of the last message on any link.
-    heard_at: AtomicU64,
+    last_contact: AtomicU64,
     /// Notified when a newer map was taken.
     pub(crate) map_changed: Notify,
     /// Notified when a newer map is wanted.
@@ -61,7 +61,7 @@ impl Routing {
             restores: AtomicU64::new(0),
             gaps: AtomicU64::new(0),
             epoch: Instant::now(),
-            heard_at: AtomicU64::new(0),
+            last_contact: AtomicU64::new(0),
             map_changed: Notify::new(),
             map_wanted: Notify::new(),
         }
@@ -86,7 +86,7 @@ impl Routing {
 
     /// The time of the last message on any link. All answers in a message share this reading of the clock.
     pub(crate) fn last_contact(&self) -> Time {
-        Time(self.heard_at.load(Ordering::Relaxed))
+        Time(self.last_contact.load(Ordering::Relaxed))
     }
 
     /// Records that a node answered at this address.
@@ -244,7 +244,7 @@ impl Host for Routing {
 
     fn on_message(&self, node: NodeId) {
         let now = self.time(Instant::now());
-        self.heard_at.store(now.0, Ordering::Relaxed);
+        self.last_contact.store(now.0, Ordering::Relaxed);
         self.router().node_answered(node, now);
     }
 

@@ -25,7 +25,7 @@ use crate::model::poison::lock;
 /// Names whose answers are kept. For a further one, the name that was used least recently is forgotten.
 const NAMES_MAX: usize = 1_024;
 /// An answer is used for so long without a new lookup.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long a connection waits for a new answer before it uses the last one.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long it waits for the first answer.
@@ -157,7 +157,7 @@ impl Resolver {
     fn look_up(&self, host: &str) -> watch::Receiver<CacheEntry> {
         let name = self.name(host);
         let is_due = name.send_if_modified(|name| {
-            let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < FRESH);
+            let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < CACHE_TTL);
             !is_fresh && !std::mem::replace(&mut name.is_looked_up, true)
         });
         let answered = {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     fn age(resolver: &Resolver) {
-        resolver.name("a").send_modify(|name| name.last.as_mut().unwrap().1 -= FRESH);
+        resolver.name("a").send_modify(|name| name.last.as_mut().unwrap().1 -= CACHE_TTL);
     }
 
     #[tokio::test]

@@ -32,7 +32,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// A call counts as broken after so long without a response. A node sends one about every 5 seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The application gets an error each time a watch has failed for this long.
-const FAILING_MAX: Duration = Duration::from_secs(30);
+const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// A node gives up a watch within this time if a shard does not serve it, although other shards bring news meanwhile.
 const SERVER_CANCEL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest pause after the first round over the nodes. It doubles with each round, up to 32-fold.
@@ -120,7 +120,7 @@ struct FailureState {
     /// Whether a node that knows watches has failed, or may have.
     is_supported: bool,
     /// Whether a node has given up the watch. News of a young call does not prove then that all shards serve it.
-    was_given_up: bool,
+    was_cancelled_by_server: bool,
 }
 
 impl Follower {
@@ -166,7 +166,7 @@ impl Follower {
 
         self.cluster.routing.map_wanted.notify_one();
         let last = failures.last.insert(error);
-        if self.has_started && failures.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
+        if self.has_started && failures.since.get_or_insert_with(Instant::now).elapsed() >= ERROR_REPORT_INTERVAL {
             failures.since = Some(Instant::now());
             return Err(summary_error("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
         }
@@ -219,9 +219,11 @@ impl Follower {
         let response = call.responses.message().await.map_err(|status| status_error(&call.connection, &status))?;
         let response =
             response.ok_or_else(|| broken_connection_error(&call.connection, "the node closed the watch"))?;
-        let (news, token) = convert::news(response).inspect_err(|_| self.failures.was_given_up = true)?;
+        let (news, token) = convert::news(response).inspect_err(|_| self.failures.was_cancelled_by_server = true)?;
         // A node starts a watch behind a token without asking any shard, so that alone proves nothing.
-        if news != News::Started && (!self.failures.was_given_up || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT) {
+        if news != News::Started
+            && (!self.failures.was_cancelled_by_server || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT)
+        {
             self.failures = FailureState::default();
         }
         self.call = Some(call);

@@ -22,7 +22,7 @@ pub struct Word {
     /// Whether it stood in quotes. Then it is never an option.
     pub is_quoted: bool,
     /// Whether it has no quotes, and the comment behind it looks like more of its text.
-    may_go_on: bool,
+    may_continue: bool,
 }
 
 impl Word {
@@ -37,7 +37,7 @@ impl Word {
     /// # Errors
     /// If the comment behind it may be meant as a part of it.
     pub fn check_end(&self) -> Result<(), String> {
-        if !self.may_go_on {
+        if !self.may_continue {
             return Ok(());
         }
         let word = shown(&self.bytes[..self.bytes.len().min(32)]);
@@ -61,8 +61,8 @@ pub fn split(line: &str) -> Result<Vec<Word>, String> {
             return Err("a space must follow a closing quote; between double quotes write a quote as \\\"".to_owned());
         }
         rest = behind.trim_start_matches(SPACES);
-        let may_go_on = !is_quoted && rest.starts_with('#') && !rest.trim_start_matches('#').starts_with(SPACES);
-        words.push(Word { bytes, is_quoted, may_go_on });
+        let may_continue = !is_quoted && rest.starts_with('#') && !rest.trim_start_matches('#').starts_with(SPACES);
+        words.push(Word { bytes, is_quoted, may_continue });
     }
     Ok(words)
 }

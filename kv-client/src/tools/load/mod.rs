@@ -161,7 +161,7 @@ struct Shared {
     stopped: AtomicBool,
     /// Number of operations that callers have asked to begin, if the plan sets a count.
     begun: AtomicU64,
-    seen: Mutex<LoadResults>,
+    results: Mutex<LoadResults>,
 }
 
 #[derive(Debug)]
@@ -197,7 +197,7 @@ impl Load {
             schedule,
             stopped: AtomicBool::new(false),
             begun: AtomicU64::new(0),
-            seen: Mutex::new(LoadResults { record: Record::default(), failures: BTreeMap::new() }),
+            results: Mutex::new(LoadResults { record: Record::default(), failures: BTreeMap::new() }),
             plan,
         });
 
@@ -269,7 +269,7 @@ impl Load {
 
 impl Shared {
     fn results(&self) -> MutexGuard<'_, LoadResults> {
-        lock(&self.seen)
+        lock(&self.results)
     }
 
     async fn call<T: Target>(self: Arc<Self>, target: T, caller: u64) {

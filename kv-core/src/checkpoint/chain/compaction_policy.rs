@@ -36,7 +36,7 @@ pub const COMPACTION_TRIGGER_FILES: usize = 32;
 /// be offered to a peer.
 pub const FILES_MAX: usize = 60;
 /// A long task should pin no more files than this, so that checkpoints and small merges can go on above them.
-const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * COMPACTION_WIDTH;
+const PINNED_FILES_MAX: usize = FILES_MAX - 2 * COMPACTION_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
 const MAJOR_COMPACTION_BYTES_MIN: u64 = 4 * MIB;
 /// The same for a shard of which most was deleted, and for a node at rest.
@@ -216,8 +216,9 @@ impl CompactionThresholds {
         };
 
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
-        let lacks_places = confirmed.len() > FILES_NEARLY_MAX && minor.is_some();
-        let base = (is_due && has_free_space && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
+        let is_near_file_limit = confirmed.len() > PINNED_FILES_MAX && minor.is_some();
+        let base =
+            (is_due && has_free_space && !is_near_file_limit && !deltas.is_empty()).then_some(0..confirmed.len());
         point!(CompactionForAFullDisk if base.is_some() && frees_space_for_puts);
 
         // The base merge takes these deltas too, so a small merge would be wasted. But the base merge may have to wait
@@ -233,7 +234,7 @@ impl CompactionThresholds {
         let urgency = (late_percent / URGENCY_STEP_PERCENT).min(URGENCY_MAX) as u32;
         DueCompactions {
             urgency: if base.is_some() { urgency } else { 0 },
-            long: base.or(large.filter(|_| has_free_space && !lacks_places)),
+            long: base.or(large.filter(|_| has_free_space && !is_near_file_limit)),
             minor,
         }
     }

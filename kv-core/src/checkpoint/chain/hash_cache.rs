@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::state::memtable::Memtable;
 
 /// A value is long if it has so many times the bytes of its entry in the cache.
-pub(crate) const LONG_VALUE_FACTOR: usize = 8;
+pub(crate) const LARGE_VALUE_FACTOR: usize = 8;
 /// Memory of an entry beside its key, about.
 const ENTRY_BYTES: usize = 48;
 
@@ -50,7 +50,7 @@ pub(crate) fn is_large_value(key: &[u8], value_bytes: usize, factor: usize) -> b
 #[derive(Clone, Debug)]
 pub(crate) struct HashCache {
     entries: Memtable,
-    /// [`LONG_VALUE_FACTOR`], or less in simulations.
+    /// [`LARGE_VALUE_FACTOR`], or less in simulations.
     factor: usize,
 }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn short_values_take_no_memory_and_deleted_keys_outgrow_their_state() {
-        let mut cache = HashCache::new(1, LONG_VALUE_FACTOR);
+        let mut cache = HashCache::new(1, LARGE_VALUE_FACTOR);
         cache.replace(b"short", Some(HashedRecord { value_bytes: 128, ..LONG }));
         assert!(cache.fits(0));
 

@@ -16,7 +16,7 @@ use crate::{
         format::{
             FileFooter, FileKind,
             file_reader::{FileEnd, read_end},
-            file_writer::{UNFINISHED, parse_file_name},
+            file_writer::{UNFINISHED_SUFFIX, parse_file_name},
             stored_index::StateSize,
         },
         job::FileDescription,
@@ -135,7 +135,7 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
     let mut ends = Vec::new();
     for name in files.list(directory)? {
         let Some(meant) = parse_file_name(&name) else {
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(UNFINISHED_SUFFIX) {
                 content.unfinished.push(name);
             }
             continue;

@@ -27,7 +27,7 @@ pub(crate) struct ReplicaFiles {
     /// Absent while a checkpoint is being written, and if the node has no memory to spare.
     pub(crate) hashes: Option<HashCache>,
     /// Whether most bytes of the newest checkpoint are [long values](super::hash_cache::is_large_value).
-    pub(crate) takes_long_values: bool,
+    pub(crate) has_large_values: bool,
 }
 
 impl ReplicaFiles {

@@ -23,14 +23,14 @@ use crate::{
 };
 
 /// Suffix of the name of an unfinished file.
-pub(crate) const UNFINISHED: &str = ".new";
+pub(crate) const UNFINISHED_SUFFIX: &str = ".new";
 
 /// A long file is synced after every so many bytes. A sync of the log waits at the device behind that much.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
 /// Long records get more. The log takes so many of their bytes with each sync that checkpoints would fall behind it.
-const LONG_UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const LARGE_RECORD_UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The records of a file are long if they have more bytes than this on average.
-const LONG_RECORD_BYTES: u64 = 4 * 1024;
+const LARGE_RECORD_BYTES: u64 = 4 * 1024;
 
 /// A file being written.
 pub(crate) struct FileWriter {
@@ -44,7 +44,7 @@ pub(crate) struct FileWriter {
     /// The bytes of the buffer that can be written. The raw block that is being filled follows them.
     sealed: usize,
     /// So many of the buffer's last bytes are records that may still become a compressed block.
-    undecided: usize,
+    compressible_bytes: usize,
     compression: Compression,
     records: u64,
     saved_bytes: u64,
@@ -70,7 +70,7 @@ impl FileWriter {
             hasher: XxHash3_128::new(),
             sealed: buffer.len(),
             buffer,
-            undecided: 0,
+            compressible_bytes: 0,
             compression: Compression::new(if may_compress { compressed_block_bytes } else { 0 }),
             records: 0,
             saved_bytes: 0,
@@ -96,14 +96,14 @@ impl FileWriter {
     }
 
     pub(crate) fn unfinished_path(&self) -> String {
-        format!("{}/{}{UNFINISHED}", self.directory, self.name)
+        format!("{}/{}{UNFINISHED_SUFFIX}", self.directory, self.name)
     }
 
     /// Adds the next record. Its key must be above the last one.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
         // A record that would overfill the block begins the next one. So a long record has a block to itself, and a
         // lookup of its neighbours does not decompress it.
-        if self.undecided + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
+        if self.compressible_bytes + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
             self.try_compress_block();
         }
 
@@ -114,18 +114,18 @@ impl FileWriter {
 
         let before = self.buffer.len();
         put_record(&mut self.buffer, key, value);
-        self.undecided += self.buffer.len() - before;
+        self.compressible_bytes += self.buffer.len() - before;
         self.records += 1;
 
         // Without compression the block size is 0, so each record joins the raw block at once.
-        if self.undecided >= self.compression.block_bytes {
+        if self.compressible_bytes >= self.compression.block_bytes {
             self.try_compress_block();
         }
     }
 
     /// Makes a compressed block of the undecided records, or leaves them in the raw block.
     fn try_compress_block(&mut self) {
-        let record_bytes = std::mem::take(&mut self.undecided);
+        let record_bytes = std::mem::take(&mut self.compressible_bytes);
         if record_bytes == 0 {
             return;
         }
@@ -179,8 +179,8 @@ impl FileWriter {
         files.write(&path, self.offset, sealed)?;
 
         let end = self.offset + sealed.len() as u64;
-        let has_long_records = end > self.records * LONG_RECORD_BYTES;
-        let sync_bytes = if has_long_records { LONG_UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_MAX };
+        let has_large_records = end > self.records * LARGE_RECORD_BYTES;
+        let sync_bytes = if has_large_records { LARGE_RECORD_UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_MAX };
         if end / sync_bytes > self.offset / sync_bytes {
             files.sync(&path)?;
         }

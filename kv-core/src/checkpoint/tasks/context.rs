@@ -8,7 +8,7 @@ use crate::{
         chain::{
             compaction_policy::{CompactionDeferral, CompressionState, busy_deferral_factor},
             directory,
-            hash_cache::LONG_VALUE_FACTOR,
+            hash_cache::LARGE_VALUE_FACTOR,
             replica_files::ReplicaFiles,
             set_directory, set_numbers,
         },
@@ -51,8 +51,8 @@ pub(crate) struct WorkerContext {
     scrubs_before_rest: u32,
     /// The memory for indexes and caches.
     pub(crate) memory_bytes: u64,
-    /// [`LONG_VALUE_FACTOR`], or less in simulations.
-    pub(crate) long_value_factor: usize,
+    /// [`LARGE_VALUE_FACTOR`], or less in simulations.
+    pub(crate) large_value_factor: usize,
     /// The size of all states, as of the last scrub slice.
     live_bytes: u64,
 
@@ -115,7 +115,7 @@ impl WorkerContext {
     }
 
     pub(crate) fn compaction_deferral(&self, known: &ReplicaFiles, free_bytes: u64) -> CompactionDeferral {
-        let is_busy = known.takes_long_values && self.scrubs_before_rest > 0;
+        let is_busy = known.has_large_values && self.scrubs_before_rest > 0;
         CompactionDeferral { factor: busy_deferral_factor(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
     }
 
@@ -133,7 +133,7 @@ impl WorkerContext {
             compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
             scrubs_before_rest: 0,
             memory_bytes: 0,
-            long_value_factor: LONG_VALUE_FACTOR,
+            large_value_factor: LARGE_VALUE_FACTOR,
             live_bytes: 0,
             files,
             store,

@@ -55,7 +55,7 @@ pub(crate) struct LoadRequest {
 }
 
 pub(crate) struct LoadTask {
-    wanted: LoadRequest,
+    request: LoadRequest,
     set: u64,
     /// Checkpoints that the set's notes confirm.
     confirmed: Vec<(LogIndex, Digest)>,
@@ -102,11 +102,11 @@ enum Phase {
 }
 
 impl LoadTask {
-    pub(crate) fn new(wanted: LoadRequest) -> Self {
+    pub(crate) fn new(request: LoadRequest) -> Self {
         let chain = Chain { files: Vec::new(), footer: Footer::default() };
         let candidates = VecDeque::new();
         Self {
-            wanted,
+            request,
             set: 0,
             confirmed: Vec::new(),
             candidates,
@@ -144,7 +144,7 @@ impl LoadTask {
 
     /// No checkpoint can be used. All files stay; an install may replace them.
     pub(crate) fn failed(&self, cx: &mut WorkerContext, reason: &str) -> CheckpointEvent {
-        let LoadRequest { shard, replica, .. } = self.wanted;
+        let LoadRequest { shard, replica, .. } = self.request;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
         cx.replicas.insert(replica, known);
         let reasons: Vec<&str> = self.reasons.iter().map(String::as_str).chain([reason]).collect();
@@ -164,7 +164,7 @@ impl LoadTask {
                 // After a kill, the names of the loaded files may not be durable yet. They must be, before the files
                 // that they replace are removed.
                 if !self.chain.files.is_empty() {
-                    sync_names(cx.files.as_mut(), self.wanted.replica, self.set)?;
+                    sync_names(cx.files.as_mut(), self.request.replica, self.set)?;
                 }
                 self.clean(cx)?;
                 self.loaded(cx, step);
@@ -176,7 +176,7 @@ impl LoadTask {
 
     /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
     fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
-        let replica = self.wanted.replica;
+        let replica = self.request.replica;
 
         // Offers and the scrub refer to files that this load may remove.
         cx.offers.drop_replica(replica);
@@ -191,7 +191,7 @@ impl LoadTask {
         self.set = set_numbers(&names).last().copied().unwrap_or(0);
         let mut content = read_set_content(cx.files.as_mut(), &set_directory(replica, self.set))?;
 
-        if let Some(install) = &self.wanted.install {
+        if let Some(install) = &self.request.install {
             // The log still names an install after it is complete. If the set has reached the install's index, the
             // files in staging are not needed, unless that set has failed to load.
             let newest = content.chains.first().map(|chain| chain.footer.header.index);
@@ -224,12 +224,12 @@ impl LoadTask {
         while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             // The log no longer has the entries that follow this checkpoint, and the other candidates are older still.
-            if header.index < self.wanted.at_least {
+            if header.index < self.request.at_least {
                 break;
             }
 
             // At the index of an install, only the state that the log names will do.
-            let install = self.wanted.install.as_ref().filter(|install| install.index == header.index);
+            let install = self.request.install.as_ref().filter(|install| install.index == header.index);
             if install.is_some_and(|install| install.digest != chain.footer.digest) {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
@@ -237,7 +237,7 @@ impl LoadTask {
 
             // If this process has just copied the checkpoint from a split's parent, it has verified the files and
             // filled the tree on the way.
-            if let Some(copied) = cx.copied.remove(&self.wanted.replica)
+            if let Some(copied) = cx.copied.remove(&self.request.replica)
                 && copied.footer == chain.footer
                 && let Some(newest) = chain.files.last_mut()
             {
@@ -252,13 +252,13 @@ impl LoadTask {
             return Ok(());
         }
 
-        let LoadRequest { at_least, install, .. } = &self.wanted;
+        let LoadRequest { at_least, install, .. } = &self.request;
         let at_least = *at_least;
         let is_replaced = install.is_some();
 
         // While the log reaches back to the initial state, nothing is lost, whatever happened to the files. After an
         // install it never does.
-        if let Some(initial) = self.wanted.initial.take_if(|initial| initial.index >= at_least && !is_replaced) {
+        if let Some(initial) = self.request.initial.take_if(|initial| initial.index >= at_least && !is_replaced) {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
             self.chain = Chain { files: Vec::new(), footer: Footer { header: initial, digest } };
@@ -271,18 +271,18 @@ impl LoadTask {
     }
 
     fn directory(&self) -> String {
-        set_directory(self.wanted.replica, self.set)
+        set_directory(self.request.replica, self.set)
     }
 
     fn reset(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         // The old tree gives its memory back before the new one is planned.
-        cx.store.reset(self.wanted.replica)?;
+        cx.store.reset(self.request.replica)?;
         self.resident.clear();
 
         // Without trust the stored indexes go too, so that no later start serves from files that this load finds
         // damaged.
         self.phase = if self.trust == FileTrust::None {
-            cx.store.retain_indexes(self.wanted.replica, &|_| false);
+            cx.store.retain_indexes(self.request.replica, &|_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
             Phase::Verify(MergedReader::open_to_index(
                 cx.files.as_mut(),
@@ -306,7 +306,7 @@ impl LoadTask {
         if is_end {
             merge.verify()?;
             for (number, index) in merge.take_indexes().into_iter().enumerate() {
-                index.store(cx.store.as_ref(), self.wanted.replica);
+                index.store(cx.store.as_ref(), self.request.replica);
                 self.attach(cx.store.as_ref(), number, index)?;
             }
             self.phase = Phase::Resident;
@@ -316,7 +316,7 @@ impl LoadTask {
 
     fn attach_stored(&mut self, cx: &mut WorkerContext, number: usize) -> Result<(), TaskError> {
         let file = &self.chain.files[number].description;
-        let stored = StoredIndex::load(cx.store.as_ref(), self.wanted.replica, file.hash);
+        let stored = StoredIndex::load(cx.store.as_ref(), self.request.replica, file.hash);
         let size = stored.as_ref().and_then(|stored| stored.size);
         let plan = cx.store.plan(file.bytes);
 
@@ -346,7 +346,7 @@ impl LoadTask {
         reader.skip(cx.files.as_mut(), &mut slice)?;
         slice.report(step);
         let Some(index) = reader.take_index(self.chain.files[number].size) else { return Ok(()) };
-        index.store(cx.store.as_ref(), self.wanted.replica);
+        index.store(cx.store.as_ref(), self.request.replica);
         self.attach(cx.store.as_ref(), number, index)
     }
 
@@ -357,7 +357,7 @@ impl LoadTask {
         if stored.file_hash != file.hash {
             return Err(CorruptFile(format!("{path} has changed while it was loaded")).into());
         }
-        store.attach(self.wanted.replica, &path, stored.index)?;
+        store.attach(self.request.replica, &path, stored.index)?;
         self.chain.files[number].size = stored.size;
         self.phase = if number + 1 < self.chain.files.len() { Phase::Attach(number + 1) } else { Phase::Resident };
         Ok(())
@@ -379,7 +379,7 @@ impl LoadTask {
             bytes_max: SLICE_BYTES_MAX,
             shares_buffers: false,
         };
-        for (key, value) in cx.store.scan(self.wanted.replica, &span)? {
+        for (key, value) in cx.store.scan(self.request.replica, &span)? {
             slice.count(&key, Some(&value));
             self.resident.push((key, value));
         }
@@ -394,7 +394,7 @@ impl LoadTask {
     /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
     /// use.
     fn clean(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
-        let replica = self.wanted.replica;
+        let replica = self.request.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
 
@@ -434,7 +434,7 @@ impl LoadTask {
     fn loaded(&mut self, cx: &mut WorkerContext, step: &mut StepReport) {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
         point!(LoadedFromIndexes if self.trust == FileTrust::Stored);
-        let LoadRequest { shard, replica, .. } = self.wanted;
+        let LoadRequest { shard, replica, .. } = self.request;
         let footer = self.chain.footer.clone();
         let files = std::mem::take(&mut self.chain.files);
         let checkpoints = files.iter().map(|file| (file.index, file.digest)).collect();
@@ -452,7 +452,7 @@ impl LoadTask {
             },
         );
         cx.replicas[&replica].assert_chain();
-        debug_assert!(footer.header.index >= self.wanted.at_least, "the log reaches back to the loaded state");
+        debug_assert!(footer.header.index >= self.request.at_least, "the log reaches back to the loaded state");
 
         let data_bytes = cx.replicas[&replica].size().data_bytes;
         let mut resident = std::mem::take(&mut self.resident);

@@ -41,7 +41,7 @@ use crate::{
 /// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
 const CATCH_UPS_MAX: u32 = 24;
 /// So many of the first copies may be slowed down. The later ones are short, and have to outrun the writes.
-const PATIENT_COPIES: u32 = 3;
+const THROTTLED_COPIES: u32 = 3;
 
 pub(crate) struct SplitCopyTask {
     /// The replica that is read.
@@ -63,7 +63,7 @@ pub(crate) enum CopyGoal {
 enum Phase {
     Begin,
     Copy(Box<CopyProgress>),
-    Close { closing: ClosingFile, made: Box<CopiedState> },
+    Close { closing: ClosingFile, copied: Box<CopiedState> },
 }
 
 struct CopyProgress {
@@ -73,7 +73,7 @@ struct CopyProgress {
     split_child: SplitChild,
     /// Whether the new replica has a base already.
     is_delta: bool,
-    made: CopiedState,
+    copied: CopiedState,
 }
 
 impl SplitCopyTask {
@@ -89,19 +89,19 @@ impl SplitCopyTask {
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         match &self.phase {
             Phase::Begin => None,
-            Phase::Copy(copy) => Some(copy.made.source.0),
-            Phase::Close { made, .. } => Some(made.source.0),
+            Phase::Copy(copy) => Some(copy.copied.source.0),
+            Phase::Close { copied, .. } => Some(copied.source.0),
         }
     }
 
     /// Whether no caller waits for the copy.
     pub(crate) fn can_wait(&self) -> bool {
-        let made = match &self.phase {
+        let copied = match &self.phase {
             Phase::Begin => return false,
-            Phase::Copy(copy) => &copy.made,
-            Phase::Close { made, .. } => made,
+            Phase::Copy(copy) => &copy.copied,
+            Phase::Close { copied, .. } => copied,
         };
-        matches!(self.goal, CopyGoal::Base(_)) && made.catch_ups < PATIENT_COPIES
+        matches!(self.goal, CopyGoal::Base(_)) && copied.catch_ups < THROTTLED_COPIES
     }
 
     pub(crate) fn to(&self) -> ReplicaId {
@@ -123,12 +123,12 @@ impl SplitCopyTask {
                     self.phase = closing;
                 }
             }
-            Phase::Close { closing, made } => {
-                closing.store_index(cx.store.as_ref(), self.to, Some(made.size));
+            Phase::Close { closing, copied } => {
+                closing.store_index(cx.store.as_ref(), self.to, Some(copied.size));
                 if closing.step(cx.files.as_mut(), step)?.is_some() {
                     closing.attach(cx.store.as_ref(), self.to)?;
-                    let made = std::mem::take(&mut **made);
-                    return self.complete(made, cx, step);
+                    let copied = std::mem::take(&mut **copied);
+                    return self.complete(copied, cx, step);
                 }
             }
         }
@@ -227,31 +227,37 @@ impl SplitCopyTask {
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, &split_child.header(), based_on, cx.compressed_block_bytes);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
-        let made = CopiedState {
+        let copied = CopiedState {
             from: self.from,
             catch_ups,
             source: read,
             size: size.filter(|_| base.is_some()).unwrap_or_default(),
             ..CopiedState::default()
         };
-        let copy =
-            CopyProgress { made, reader, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
+        let copy = CopyProgress {
+            copied,
+            reader,
+            writer,
+            sum: sum.unwrap_or_default(),
+            split_child,
+            is_delta: base.is_some(),
+        };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
     }
 
     fn complete(
         &mut self,
-        made: CopiedState,
+        copied: CopiedState,
         cx: &mut WorkerContext,
         step: &mut StepReport,
     ) -> Result<Progress, TaskError> {
         let shard = self.shard();
         let replica = self.to;
-        let footer = made.footer.clone();
+        let footer = copied.footer.clone();
         match &self.goal {
             CopyGoal::Base(_) => {
-                cx.prepared.insert(replica, made);
+                cx.prepared.insert(replica, copied);
                 // The parent may have confirmed another checkpoint during the copy.
                 return self.begin(cx, step);
             }
@@ -262,7 +268,7 @@ impl SplitCopyTask {
 
                 // The child's first load finds the state in `copied`, and so does not verify the files again.
                 cx.prepared.remove(&replica);
-                cx.copied.insert(replica, made);
+                cx.copied.insert(replica, copied);
                 step.events.push(CheckpointEvent::SplitCopied { shard, replica, footer });
             }
         }
@@ -292,7 +298,7 @@ impl CopyProgress {
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
                     if let Some(old) = old {
                         self.sum.subtract(key, &old);
-                        self.made.size.subtract(key, old.len());
+                        self.copied.size.subtract(key, old.len());
                     }
                 }
             }
@@ -301,7 +307,7 @@ impl CopyProgress {
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
-                    self.made.size.add(key, value.len());
+                    self.copied.size.add(key, value.len());
                 }
                 self.writer.push(key, value.as_deref());
             }
@@ -324,7 +330,7 @@ impl CopyProgress {
         // Closing needs the writer by value. The one left in its place is never used, since this phase ends here.
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), &footer.header, None, 0));
         let closing = ClosingFile::for_tree(Box::new(writer), description, cx.store.as_ref());
-        let made = CopiedState { footer, ..std::mem::take(&mut self.made) };
-        Ok(Some(Phase::Close { closing, made: Box::new(made) }))
+        let copied = CopiedState { footer, ..std::mem::take(&mut self.copied) };
+        Ok(Some(Phase::Close { closing, copied: Box::new(copied) }))
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct WriteTask {
     /// The replica's cache, with the records written so far.
     hashes: Option<HashCache>,
     /// The bytes of their long values.
-    long_bytes: usize,
+    large_value_bytes: usize,
     phase: Phase,
 }
 
@@ -87,7 +87,7 @@ impl WriteTask {
             header,
             size: StateSize::default(),
             hashes: None,
-            long_bytes: 0,
+            large_value_bytes: 0,
             phase: Phase::Begin,
         }
     }
@@ -174,7 +174,7 @@ impl WriteTask {
         self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
 
-        let empty = || HashCache::new(self.table.seed(), cx.long_value_factor);
+        let empty = || HashCache::new(self.table.seed(), cx.large_value_factor);
         let hashes = known.hashes.take().unwrap_or_else(empty);
         self.hashes = cx.has_memory_for_hashes().then_some(hashes);
 
@@ -221,8 +221,8 @@ impl WriteTask {
             }
             if let Some(new) = new {
                 self.size.add(key, new.value_bytes);
-                if is_large_value(key, new.value_bytes, cx.long_value_factor) {
-                    self.long_bytes += new.value_bytes;
+                if is_large_value(key, new.value_bytes, cx.large_value_factor) {
+                    self.large_value_bytes += new.value_bytes;
                 }
             }
 
@@ -270,7 +270,7 @@ impl WriteTask {
         point!(ChainOfTwoFormats if known.files.len() > 1 && known.footer.header.level < Level::COMPRESSION && footer.header.level >= Level::COMPRESSION);
         known.footer = footer.clone();
         known.hashes = self.hashes.take();
-        known.takes_long_values = 2 * self.long_bytes > self.table.bytes();
+        known.has_large_values = 2 * self.large_value_bytes > self.table.bytes();
 
         let data_bytes = self.size.data_bytes;
         known.assert_chain();

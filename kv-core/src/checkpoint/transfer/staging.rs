@@ -354,11 +354,11 @@ impl StageTask {
     }
 
     fn staged(&self, stagings: &mut Stagings, step: &mut StepReport) {
-        let lacking = self.manifest.files.iter().zip(&self.received).zip(0..);
-        let lacking = lacking.filter(|((file, received), _)| file.bytes != **received);
-        let lacking = lacking.map(|((_, received), number)| (number, *received)).collect();
+        let missing = self.manifest.files.iter().zip(&self.received).zip(0..);
+        let missing = missing.filter(|((file, received), _)| file.bytes != **received);
+        let missing = missing.map(|((_, received), number)| (number, *received)).collect();
         self.register(stagings);
-        step.events.push(CheckpointEvent::Staged { replica: self.replica, staging: self.staging, lacking });
+        step.events.push(CheckpointEvent::Staged { replica: self.replica, staging: self.staging, missing });
     }
 }
 

@@ -45,7 +45,7 @@ struct RunningTask {
     /// The replica's pin when the task began.
     pin: Option<LogIndex>,
     urgency: u32,
-    began: SpaceUsage,
+    initial_sizes: SpaceUsage,
 }
 
 /// The sizes that decide whether a merge fits.
@@ -130,13 +130,13 @@ impl NoSpaceRetry {
 
         // Either figure can understate the room that the disk will report once the unfinished file is gone: a quota
         // ends a merge early, and the last scrub may have seen the file of another merge.
-        let headroom_bytes = failed.began.free_bytes.max(written_bytes);
+        let headroom_bytes = failed.initial_sizes.free_bytes.max(written_bytes);
 
         // Each attempt fills the disk, so a retry needs a tenth more room, or a tenth less data.
         Self {
             shard: failed.shard,
             scrubs_left: NO_SPACE_RETRY_SCRUBS,
-            retry_below_bytes: failed.began.live_bytes / 10 * 9,
+            retry_below_bytes: failed.initial_sizes.live_bytes / 10 * 9,
             retry_above_free_bytes: headroom_bytes.saturating_add((headroom_bytes / 10).max(GAINED_BYTES_MIN)),
         }
     }
@@ -170,12 +170,12 @@ impl CompactionLane {
 
     /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
     pub(super) fn can_wait(&self) -> bool {
-        let is_patient =
+        let is_deferrable =
             |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
         !self.minor.has_work()
             && self.long.queued.is_empty()
             && self.next_verification().is_none()
-            && self.long.running.as_ref().is_none_or(is_patient)
+            && self.long.running.as_ref().is_none_or(is_deferrable)
     }
 
     /// Notes the free space on the disk, which each scrub tells.
@@ -186,7 +186,7 @@ impl CompactionLane {
         for running in [&mut self.minor.running, &mut self.long.running].into_iter().flatten() {
             if let Task::Compaction(compaction) = &running.task {
                 let headroom_bytes = free_bytes.saturating_add(compaction.written_bytes());
-                running.began.free_bytes = running.began.free_bytes.min(headroom_bytes);
+                running.initial_sizes.free_bytes = running.initial_sizes.free_bytes.min(headroom_bytes);
             }
         }
     }
@@ -256,8 +256,8 @@ impl CompactionLane {
             let task =
                 |places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places)));
             let task = self.due(cx, splits, replica).minor.map(task);
-            let began = self.sizes(cx, replica);
-            self.minor.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency: 0, began });
+            let initial_sizes = self.sizes(cx, replica);
+            self.minor.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency: 0, initial_sizes });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
@@ -270,10 +270,12 @@ impl CompactionLane {
 
         // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
         // sources.
-        let is_in_the_way = running.must_be_abandoned(cx, splits);
-        point!(CompactionPreempted if is_in_the_way);
+        let must_be_abandoned = running.must_be_abandoned(cx, splits);
+        point!(CompactionPreempted if must_be_abandoned);
         let result = match &mut running.task {
-            Task::Compaction(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
+            Task::Compaction(task) if must_be_abandoned => {
+                task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?
+            }
             Task::Compaction(task) => task.step(cx, step),
             Task::Verification(task) => task.step(cx, step),
         };
@@ -335,8 +337,9 @@ impl CompactionLane {
             let task = cx
                 .is_unverified(replica)
                 .then(|| Task::Verification(Box::new(LoadVerificationTask::new(replica, &cx.replicas[&replica]))));
-            let began = self.sizes(cx, replica);
-            self.long.running = task.map(|task| RunningTask { shard, replica, task, pin: None, urgency: 0, began });
+            let initial_sizes = self.sizes(cx, replica);
+            self.long.running =
+                task.map(|task| RunningTask { shard, replica, task, pin: None, urgency: 0, initial_sizes });
             return true;
         }
 
@@ -345,8 +348,8 @@ impl CompactionLane {
         let DueCompactions { long, urgency, .. } = self.due(cx, splits, replica);
         let task =
             long.map(|places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places))));
-        let began = self.sizes(cx, replica);
-        self.long.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency, began });
+        let initial_sizes = self.sizes(cx, replica);
+        self.long.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency, initial_sizes });
         self.queue_if_due(cx, splits, shard, replica);
         true
     }

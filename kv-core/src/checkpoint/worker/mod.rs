@@ -127,7 +127,7 @@ impl Worker {
     /// Lets every value count as long. Only simulations call it, since they have short values.
     #[must_use]
     pub fn with_all_values_large(mut self) -> Self {
-        self.cx.long_value_factor = 0;
+        self.cx.large_value_factor = 0;
         self
     }
 

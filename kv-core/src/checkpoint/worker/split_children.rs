@@ -133,8 +133,8 @@ impl SplitLane {
 
     /// Whether no caller waits for the lane's work.
     pub(super) fn can_wait(&self) -> bool {
-        let is_patient = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_wait());
-        self.jobs.is_empty() && self.task.as_ref().is_none_or(is_patient)
+        let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_wait());
+        self.jobs.is_empty() && self.task.as_ref().is_none_or(is_deferrable)
     }
 
     /// The checkpoint of a replica from which a split child is being copied or summed.

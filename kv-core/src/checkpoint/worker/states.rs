@@ -37,7 +37,7 @@ pub(super) struct StateLane {
     load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
     /// The turns that pass before the next step of a checkpoint.
-    turns_to_leave: u32,
+    turns_to_yield: u32,
 }
 
 /// The lanes whose work on a replica's files has to wait or to end when this lane replaces those files.
@@ -70,14 +70,14 @@ impl StateLane {
 
         // A checkpoint leaves every other turn to a load. It leaves even more turns while merges are late: the
         // memtables then fill and slow the clients down, until the merges have caught up.
-        let gives_way = self.turns_to_leave > 0 && (self.load.is_some() || others.compactions.has_work());
-        if self.write.is_none() || gives_way {
-            self.turns_to_leave = self.turns_to_leave.saturating_sub(1);
+        let should_yield = self.turns_to_yield > 0 && (self.load.is_some() || others.compactions.has_work());
+        if self.write.is_none() || should_yield {
+            self.turns_to_yield = self.turns_to_yield.saturating_sub(1);
             return self.step_load(cx, others, step);
         }
 
         point!(CheckpointDuringLoad if self.load.is_some());
-        self.turns_to_leave =
+        self.turns_to_yield =
             others.compactions.urgency(cx, self.checkpointing_replicas()).max(self.load.is_some().into());
         self.step_write(cx, others, step)
     }
@@ -172,8 +172,8 @@ impl StateLane {
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
                 let loading = LoadInfo { shard, replica, had_failed };
                 assert!(!others.compactions.is_compacting(replica), "no merge changes the files that a load reads");
-                let wanted = LoadRequest { shard, replica, at_least, install, initial };
-                self.load = Some((Box::new(LoadTask::new(wanted)), loading));
+                let request = LoadRequest { shard, replica, at_least, install, initial };
+                self.load = Some((Box::new(LoadTask::new(request)), loading));
             }
 
             CheckpointJob::Write { shard, replica, table, header } => {

@@ -24,7 +24,7 @@ pub const DATA_FORMAT: u32 = 5;
 pub(super) const INITIAL_MEMBER_FORMAT: u32 = 1;
 /// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level
 /// rises.
-pub(super) const FORMAT_OF_JOINERS: u32 = 2;
+pub(super) const JOINER_FORMAT: u32 = 2;
 /// The format of either identity if its founding record places by zones; a byte before the content says which it is.
 /// Release 0.1.1 refuses the directory by this number, where it would take the record for damage.
 const FORMAT_BY_ZONES: u32 = 3;
@@ -33,7 +33,7 @@ pub const IDENTITY_PATH: &str = "identity";
 /// First bytes of the file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kv-data\0");
 /// The path of a file that is not complete yet.
-const UNFINISHED_PATH: &str = "identity.new";
+const TEMP_PATH: &str = "identity.new";
 
 /// The identity of a data directory whose node takes part in the founding of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,7 +150,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
 
     match content.first().copied().map(u32::from) {
         _ if format != FORMAT_BY_ZONES => Ok(Some((format, content))),
-        Some(format @ (INITIAL_MEMBER_FORMAT | FORMAT_OF_JOINERS)) => Ok(Some((format, content.slice(1..)))),
+        Some(format @ (INITIAL_MEMBER_FORMAT | JOINER_FORMAT)) => Ok(Some((format, content.slice(1..)))),
         _ => Err(IdentityError::Damaged),
     }
 }
@@ -184,10 +184,10 @@ pub(super) fn write(
 
     // A crash may have left a longer unfinished file, whose tail would survive the write. The sync comes before the
     // rename, so that the name never points to incomplete content.
-    disk.remove(UNFINISHED_PATH)?;
-    disk.write(UNFINISHED_PATH, 0, &bytes)?;
-    disk.sync(UNFINISHED_PATH)?;
-    disk.rename(UNFINISHED_PATH, IDENTITY_PATH)?;
+    disk.remove(TEMP_PATH)?;
+    disk.write(TEMP_PATH, 0, &bytes)?;
+    disk.sync(TEMP_PATH)?;
+    disk.rename(TEMP_PATH, IDENTITY_PATH)?;
     disk.sync_directory("")
 }
 

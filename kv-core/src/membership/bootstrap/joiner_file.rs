@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{
     BootstrapRecord, IdentityError, IdentityFile,
-    identity_file::{self, FORMAT_OF_JOINERS, INITIAL_MEMBER_FORMAT},
+    identity_file::{self, INITIAL_MEMBER_FORMAT, JOINER_FORMAT},
 };
 use crate::{
     model::{
@@ -111,8 +111,8 @@ impl JoinerFile {
     /// # Errors
     /// If it can't. Then the directory may have either of the two files, and the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        let record = self.admittance.as_ref().map(|admittance| &admittance.record);
-        identity_file::write(disk, FORMAT_OF_JOINERS, record, &self.encode())
+        let record = self.admittance.as_ref().map(|join_grant| &join_grant.record);
+        identity_file::write(disk, JOINER_FORMAT, record, &self.encode())
     }
 }
 
@@ -147,7 +147,7 @@ impl StoredIdentity {
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::InitialMember(file) => Some(file.node),
-            Self::Joiner(file) => file.admittance.as_ref().map(|admittance| admittance.node),
+            Self::Joiner(file) => file.admittance.as_ref().map(|join_grant| join_grant.node),
         }
     }
 }
@@ -173,8 +173,8 @@ mod tests {
             incarnation: asking.incarnation,
             ..map.nodes[0].clone()
         });
-        let admittance = Admittance { node: joined, record, map };
-        let admitted = JoinerFile { admittance: Some(admittance.clone()), ..asking.clone() };
+        let join_grant = Admittance { node: joined, record, map };
+        let admitted = JoinerFile { admittance: Some(join_grant.clone()), ..asking.clone() };
 
         for file in [asking.clone(), admitted] {
             let bytes = file.encode();
@@ -187,7 +187,7 @@ mod tests {
             }
         }
 
-        let other = JoinerFile { admittance: Some(admittance), ..JoinerFile::first(8) };
+        let other = JoinerFile { admittance: Some(join_grant), ..JoinerFile::first(8) };
         assert!(JoinerFile::decode(&other.encode()).is_err(), "the map names another data directory");
         assert_ne!(other.incarnation, asking.incarnation);
     }

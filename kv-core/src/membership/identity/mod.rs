@@ -44,7 +44,7 @@ pub use self::{
     map_file::{MAP_PATH, load_map, store_map},
     refusal::{PEER_PROTOCOL, Refusal, RefusalKind},
     refusals::{Expulsion, RefusalTracker, STILL_RUNS_MICROS},
-    starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
+    starts::{EARLIER_STARTS_MAX, INCREMENT_INTERVAL_MICROS, Introduction, PEERS_MAX, Start, Starts},
     starts_file::STARTS_PATH,
 };
 pub use super::bootstrap::lost_directory_advice;
@@ -424,13 +424,13 @@ mod tests {
         let mut refusals = RefusalTracker::default();
         let mut refused = |by, kind| refusals.record_refusal(Time(0), NodeId(by), kind, "words", 3);
         let banned = refused(2, RefusalKind::Banned).unwrap();
-        assert!(banned.sentence.contains("node 2 refuses this node: words"));
+        assert!(banned.message.contains("node 2 refuses this node: words"));
         assert!(!banned.is_copy);
         assert!(refused(2, RefusalKind::OlderCopy).unwrap().is_copy);
         assert_eq!(refused(2, RefusalKind::Passing), None);
         assert_eq!(refused(2, RefusalKind::OtherCluster), None);
         assert_eq!(refused(2, RefusalKind::OtherCluster), None, "a member that repeats itself counts once");
-        assert!(refused(3, RefusalKind::OtherCluster).unwrap().sentence.contains("belongs to another cluster"));
+        assert!(refused(3, RefusalKind::OtherCluster).unwrap().message.contains("belongs to another cluster"));
         refusals.record_acceptance(NodeId(2));
         assert_eq!(refusals.record_refusal(Time(0), NodeId(3), RefusalKind::OtherCluster, "words", 3), None);
     }

@@ -11,7 +11,7 @@ use crate::model::{
 pub const PEER_PROTOCOL: u32 = 1;
 
 /// Advice for a node that is no member any more.
-const REUSE: &str = "To use its machine again, start it on an empty data directory: with --peers as before, or else with \
+const REUSE_ADVICE: &str = "To use its machine again, start it on an empty data directory: with --peers as before, or else with \
                      --join and the address for peers of any member, in place of --node and --cluster";
 
 /// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
@@ -48,7 +48,7 @@ pub enum Refusal {
     /// The cluster was recovered from the loss of a majority, without the greeting node.
     #[error(
         "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
-         what only this data directory has. {REUSE}"
+         what only this data directory has. {REUSE_ADVICE}"
     )]
     LeftBehind {
         /// The greeting node.
@@ -74,7 +74,7 @@ pub enum Refusal {
         cluster: ClusterId,
     },
     /// The greeting node was removed from the cluster.
-    #[error("node {node} was removed from the cluster, and never comes back under its id. {REUSE}")]
+    #[error("node {node} was removed from the cluster, and never comes back under its id. {REUSE_ADVICE}")]
     Removed {
         /// The greeting node.
         node: NodeId,

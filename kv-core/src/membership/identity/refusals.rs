@@ -10,13 +10,13 @@ use crate::model::types::{NodeId, Time};
 pub const STILL_RUNS_MICROS: u64 = 10_000_000;
 /// Refusals that are further apart than this do not add up. The refusing node may have been paused in between, and may
 /// not have noticed yet that the other process is gone.
-const APART_MICROS_MAX: u64 = 3_000_000;
+const REFUSAL_GAP_MICROS_MAX: u64 = 3_000_000;
 
 /// The decision that a node must stop because others refuse it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expulsion {
     /// The message for people.
-    pub sentence: String,
+    pub message: String,
     /// Whether the data directory is a copy, and must be marked as one.
     pub is_copy: bool,
 }
@@ -43,7 +43,7 @@ impl RefusalTracker {
         words: &str,
         members: usize,
     ) -> Option<Expulsion> {
-        let by_one = |is_copy| Expulsion { sentence: format!("node {by} refuses this node: {words}"), is_copy };
+        let by_one = |is_copy| Expulsion { message: format!("node {by} refuses this node: {words}"), is_copy };
 
         match kind {
             RefusalKind::Banned => Some(by_one(false)),
@@ -51,7 +51,7 @@ impl RefusalTracker {
             RefusalKind::OtherCluster => {
                 self.other_cluster.insert(by);
                 (2 * self.other_cluster.len() > members).then(|| Expulsion {
-                    sentence: format!(
+                    message: format!(
                         "the data directory belongs to another cluster: most of the configured members say so \
                          ({words}); give this node its own directory, or correct the addresses of the cluster"
                     ),
@@ -62,7 +62,7 @@ impl RefusalTracker {
             // The other process may be about to end, so only an unbroken series of refusals stops this node.
             RefusalKind::StillRuns => {
                 let (since, last) = self.still_runs.entry(by).or_insert((now, now));
-                if now.0.saturating_sub(last.0) > APART_MICROS_MAX {
+                if now.0.saturating_sub(last.0) > REFUSAL_GAP_MICROS_MAX {
                     *since = now;
                 }
                 *last = now;

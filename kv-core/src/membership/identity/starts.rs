@@ -16,7 +16,7 @@
 //! *Limits.* A copy that was made after the last increase can't be told apart here; only a leader's heartbeat may
 //! [expose it](crate::io::Notice::RolledBack). A start that was only seen by peers that
 //! are down now is not known to the others. A node without peers has no one to ask. If a directory was started more
-//! than [`EARLIER_MAX`] times since a peer last saw it, only the number is compared.
+//! than [`EARLIER_STARTS_MAX`] times since a peer last saw it, only the number is compared.
 //! A build that does not count starts sends the default
 //! [`Start`], and is always accepted. If an older copy is accepted in one of these cases, the node can give a vote
 //! twice, and an acknowledged write can be lost when another node fails or is cut off.
@@ -27,13 +27,13 @@ use super::{ClusterIncarnation, Refusal};
 use crate::model::{level::Level, types::NodeId};
 
 /// Number of earlier starts that a directory remembers. The oldest ones are forgotten.
-pub const EARLIER_MAX: usize = 64;
+pub const EARLIER_STARTS_MAX: usize = 64;
 /// Number of peers whose last known start a directory remembers. Of more, that with the lowest id is forgotten.
 pub const PEERS_MAX: usize = Level::NEWEST.members_max();
 /// Released builds refuse a file with more peers.
 pub(super) const RELEASED_PEERS_MAX: usize = 100;
 /// Time in microseconds after which a running node increases its number.
-pub const COUNT_MICROS: u64 = 60_000_000;
+pub const INCREMENT_INTERVAL_MICROS: u64 = 60_000_000;
 
 /// One start of a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct Start {
 pub struct Introduction {
     /// The start.
     pub start: Start,
-    /// The starts before it, each with its last number, the newest last: at most [`EARLIER_MAX`].
+    /// The starts before it, each with its last number, the newest last: at most [`EARLIER_STARTS_MAX`].
     pub earlier: Vec<Start>,
 }
 
@@ -77,14 +77,14 @@ impl Starts {
         let before = self.own.start;
         if before.number > 0 {
             self.own.earlier.push(before);
-            let forgotten = self.own.earlier.len().saturating_sub(EARLIER_MAX);
+            let forgotten = self.own.earlier.len().saturating_sub(EARLIER_STARTS_MAX);
             self.own.earlier.drain(..forgotten);
         }
         self.own.start = Start { number: before.number.saturating_add(1), run };
-        assert!(self.own.earlier.len() <= EARLIER_MAX, "a file with more starts would not decode");
+        assert!(self.own.earlier.len() <= EARLIER_STARTS_MAX, "a file with more starts would not decode");
     }
 
-    /// Increases the number, after the node has run for [`COUNT_MICROS`]. It must be stored before it is sent to any
+    /// Increases the number, after the node has run for [`INCREMENT_INTERVAL_MICROS`]. It must be stored before it is sent to any
     /// peer.
     pub fn count_up(&mut self) {
         self.own.start.number = self.own.start.number.saturating_add(1);
@@ -177,7 +177,8 @@ impl Starts {
                 // was copied in the middle of that run. A full list may have forgotten the run.
                 let goes_on = |before: &Start| before.run == known.run && before.number >= known.number;
                 let is_known = met.earlier.iter().any(|before| before.run == known.run);
-                let descends = met.earlier.iter().any(goes_on) || (!is_known && met.earlier.len() >= EARLIER_MAX);
+                let descends =
+                    met.earlier.iter().any(goes_on) || (!is_known && met.earlier.len() >= EARLIER_STARTS_MAX);
                 if start.number <= known.number || !descends {
                     point!(OlderCopyRefused);
                     return Err(Refusal::OlderCopy { node: peer });
@@ -243,8 +244,8 @@ mod tests {
         );
         starts.count_up();
         assert_eq!(starts.own().start, Start { number: 3, run: 102 });
-        let many = started(EARLIER_MAX as u64 + 9);
-        assert_eq!((many.own().earlier.len(), many.own().earlier[0].run), (EARLIER_MAX, 109));
+        let many = started(EARLIER_STARTS_MAX as u64 + 9);
+        assert_eq!((many.own().earlier.len(), many.own().earlier[0].run), (EARLIER_STARTS_MAX, 109));
     }
 
     #[test]
@@ -304,7 +305,7 @@ mod tests {
         let mut judge = started(1);
         let mut node = started(2);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
-        (0..=EARLIER_MAX as u64).for_each(|run| node.begin(1_000 + run));
+        (0..=EARLIER_STARTS_MAX as u64).for_each(|run| node.begin(1_000 + run));
         assert!(node.own().earlier.iter().all(|before| before.run != 102));
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
     }

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     ClusterIncarnation,
-    starts::{EARLIER_MAX, Introduction, PEERS_MAX, RELEASED_PEERS_MAX, Start, Starts},
+    starts::{EARLIER_STARTS_MAX, Introduction, PEERS_MAX, RELEASED_PEERS_MAX, Start, Starts},
 };
 use crate::{
     membership::bootstrap::IdentityError,
@@ -26,7 +26,7 @@ use crate::{
 /// The path of the starts in a data directory.
 pub const STARTS_PATH: &str = "starts";
 /// The path of the starts while they are written for the first time.
-const UNFINISHED_PATH: &str = "starts.new";
+const TEMP_PATH: &str = "starts.new";
 /// First bytes of each half.
 const MAGIC: u64 = u64::from_le_bytes(*b"kvstarts");
 const FORMAT: u8 = 1;
@@ -100,10 +100,10 @@ impl Starts {
         }
 
         // The file is new or must grow. It gets its name only when it is complete.
-        disk.remove(UNFINISHED_PATH)?;
-        disk.write(UNFINISHED_PATH, 0, &[&half[..], &half[..]].concat())?;
-        disk.sync(UNFINISHED_PATH)?;
-        disk.rename(UNFINISHED_PATH, STARTS_PATH)?;
+        disk.remove(TEMP_PATH)?;
+        disk.write(TEMP_PATH, 0, &[&half[..], &half[..]].concat())?;
+        disk.sync(TEMP_PATH)?;
+        disk.rename(TEMP_PATH, STARTS_PATH)?;
         disk.sync_directory("")
     }
 
@@ -152,7 +152,7 @@ impl Starts {
 
         let start = read_start(&mut reader)?;
         let earlier =
-            (0..count(&mut reader, EARLIER_MAX)?).map(|_| read_start(&mut reader)).collect::<Result<_, _>>()?;
+            (0..count(&mut reader, EARLIER_STARTS_MAX)?).map(|_| read_start(&mut reader)).collect::<Result<_, _>>()?;
 
         let peers = count(&mut reader, PEERS_MAX)?;
         let peers: Result<BTreeMap<_, _>, CodecError> =

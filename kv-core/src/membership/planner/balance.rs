@@ -21,9 +21,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             receivers.retain(|node| self.loads[&node.node].incoming < INCOMING_MAX);
             receivers.sort_by_key(|node| (self.loads[&node.node].replicas, node.node));
             let next = receivers.iter().enumerate().find_map(|(at, receiver)| {
-                let fits = |row: &ShardRow| {
-                    self.has_free_space(receiver.node, self.situation.planner_input.bytes_of(row.shard))
-                };
+                let fits =
+                    |row: &ShardRow| self.has_free_space(receiver.node, self.context.planner_input.bytes_of(row.shard));
                 Some((at, self.next_move(receiver, fits)?))
             });
             let Some((failed, (row, nodes))) = next else { return };
@@ -35,13 +34,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// Notes the nodes that have their share. One that lacks room for it waits.
     pub(super) fn record_filled(&mut self) {
-        let map = self.situation.map;
+        let map = self.context.map;
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
         let lacks_replicas = |row: &ShardRow| {
             self.is_only_copy(row) || row.replicas.len() < self.desired_replicas(row.shard, row.replicas.len())
         };
         // A silent node may have kept shards from moving, so finding no move would not prove that a node has its share.
-        let is_one_silent = self.active.iter().any(|node| !(self.situation.is_reached)(*node));
+        let is_one_silent = self.active.iter().any(|node| !(self.context.is_reachable)(*node));
         if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
             return;
         }
@@ -61,9 +60,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// The nodes that are being filled and answer.
     fn filling(&self) -> Vec<&'a NodeDescription> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let is_filling =
-            |node: NodeId| map.members.standing(node) == Standing::Filling && (self.situation.is_reached)(node);
+            |node: NodeId| map.members.standing(node) == Standing::Filling && (self.context.is_reachable)(node);
         map.nodes.iter().filter(|node| is_filling(node.node)).collect()
     }
 
@@ -73,11 +72,11 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         receiver: &NodeDescription,
         fits: impl Fn(&ShardRow) -> bool,
     ) -> Option<(&'a ShardRow, Vec<NodeId>)> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let own = self.loads[&receiver.node];
         let hosts = &map.members.hosts;
-        let givers = self.donors(receiver);
-        if givers.is_empty() {
+        let donors = self.donors(receiver);
+        if donors.is_empty() {
             return None;
         }
 
@@ -85,9 +84,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
         // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
         // zone.
-        let takes_lead = |giver: NodeId| {
-            let weight = map.node(giver).map_or(1, |known| known.weight as usize);
-            wants_to_lead && self.loads[&giver].preferred * receiver.weight as usize > own.preferred * weight
+        let takes_lead = |donor: NodeId| {
+            let weight = map.node(donor).map_or(1, |known| known.weight as usize);
+            wants_to_lead && self.loads[&donor].preferred * receiver.weight as usize > own.preferred * weight
         };
 
         let moved = |row: &ShardRow, at: usize| {
@@ -101,20 +100,20 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
 
-        let can_move = |row: &ShardRow, giver: NodeId| {
+        let can_move = |row: &ShardRow, donor: NodeId| {
             // A silent replica goes first, or it would have to be replaced by a further move.
-            let is_in_turn = !(self.situation.is_reached)(giver) || self.reachable_replicas(row) == row.replicas.len();
+            let is_in_turn = !(self.context.is_reachable)(donor) || self.reachable_replicas(row) == row.replicas.len();
             is_in_turn
                 && self.is_free(row)
-                && (!self.is_only_copy(row) || hosts.shares(giver, &[receiver.node]))
+                && (!self.is_only_copy(row) || hosts.shares(donor, &[receiver.node]))
                 && 2 * self.reachable_replicas(row) > row.replicas.len()
                 && fits(row)
         };
 
         let mut best: Option<(Rank, _, _)> = None;
         for row in &map.shards {
-            for (at, giver) in row.replicas.iter().map(|place| place.node).enumerate() {
-                let Some(load) = givers.get(&giver) else { continue };
+            for (at, donor) in row.replicas.iter().map(|place| place.node).enumerate() {
+                let Some(load) = donors.get(&donor) else { continue };
                 let need = (self.partners.is_in_slice(row, receiver.node), *load);
                 // In a large cluster most replicas end here, before the checks that take time.
                 if best.as_ref().is_some_and(|((most, ..), ..)| *most > need) {
@@ -125,11 +124,11 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 let rank = (
                     need,
                     Reverse(self.partners.count_new_partners(receiver.node, &nodes)),
-                    (at == 0) == takes_lead(giver),
+                    (at == 0) == takes_lead(donor),
                     Reverse(row.shard),
                 );
                 if best.as_ref().is_none_or(|(most, ..)| *most <= rank)
-                    && can_move(row, giver)
+                    && can_move(row, donor)
                     && keeps_apart(row, &nodes)
                 {
                     best = Some((rank, row, nodes));
@@ -139,7 +138,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         // The shard that the receiver should get may be busy with a move on another host, and will soon be free.
         let is_awaited = |row: &ShardRow| {
-            let gives = |node: &NodeId| givers.contains_key(node) && hosts.shares(*node, &[receiver.node]);
+            let gives = |node: &NodeId| donors.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
                 && !self.is_stable(row)
                 && 2 * self.reachable_replicas(row) > row.replicas.len()
@@ -155,7 +154,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold
     /// more than its share, which these then divide among themselves.
     fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let own = self.loads[&receiver.node].replicas;
         let lacks = |among: &[NodeId]| {
             own < self.share(receiver, among, among.iter().map(|node| self.loads[node].replicas).sum())
@@ -163,19 +162,19 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let on_host = self.partners.on_host_of(receiver.node);
         let lacks_on_host = lacks(on_host);
         let lacks_in_cluster = lacks(&self.active);
-        let gives = |giver: &&NodeDescription| {
+        let gives = |donor: &&NodeDescription| {
             // The giver must have more than the receiver will have after the move, by weight. Otherwise the replica
             // could move back.
             let is_worth_it =
-                self.loads[&giver.node].replicas * receiver.weight as usize > (own + 1) * giver.weight.max(1) as usize;
-            is_worth_it && if on_host.contains(&giver.node) { lacks_on_host } else { lacks_in_cluster }
+                self.loads[&donor.node].replicas * receiver.weight as usize > (own + 1) * donor.weight.max(1) as usize;
+            is_worth_it && if on_host.contains(&donor.node) { lacks_on_host } else { lacks_in_cluster }
         };
-        map.nodes.iter().filter(gives).map(|giver| (giver.node, self.load(giver.node))).collect()
+        map.nodes.iter().filter(gives).map(|donor| (donor.node, self.load(donor.node))).collect()
     }
 
     /// A node's part of a total that some nodes divide by weight.
     fn share(&self, node: &NodeDescription, among: &[NodeId], total: usize) -> usize {
-        let weights = among.iter().filter_map(|node| self.situation.map.node(*node)).map(|node| node.weight as usize);
+        let weights = among.iter().filter_map(|node| self.context.map.node(*node)).map(|node| node.weight as usize);
         total * node.weight as usize / weights.sum::<usize>().max(1)
     }
 }

@@ -48,7 +48,7 @@ pub struct PlannerInput {
     /// The hash of the zone whose nodes should lead.
     pub leader_zone: Option<u64>,
     /// Shards whose preferred leader an operator has chosen.
-    pub chosen: BTreeSet<ShardId>,
+    pub operator_chosen_leaders: BTreeSet<ShardId>,
 }
 
 impl PlannerInput {

@@ -38,13 +38,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// Whether a node should get leaderships along with the replicas that move to it.
     pub(super) fn should_receive_leaders(&self, node: &NodeDescription) -> bool {
-        let input = self.situation.planner_input;
+        let input = self.context.planner_input;
         !input.gathers_leaders && (input.leader_zone.is_none() || self.is_in_leader_zone(node))
     }
 
     /// A shard that should prefer another node, and that node.
     fn next_leader(&self) -> Option<(&'a ShardRow, NodeId)> {
-        if self.situation.planner_input.gathers_leaders {
+        if self.context.planner_input.gathers_leaders {
             return self.next_gathered();
         }
         self.next_into_zone().or_else(|| self.next_spread())
@@ -52,19 +52,19 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// The shards whose preferred leader the planner may change now.
     fn reorderable_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
-        let PlannerContext { map, planner_input, .. } = self.situation;
-        map.shards.iter().filter(|row| !planner_input.chosen.contains(&row.shard) && self.is_free(row))
+        let PlannerContext { map, planner_input, .. } = self.context;
+        map.shards.iter().filter(|row| !planner_input.operator_chosen_leaders.contains(&row.shard) && self.is_free(row))
     }
 
     /// The nodes of a shard that take replicas.
     fn candidates(&self, row: &'a ShardRow) -> impl Iterator<Item = &'a NodeDescription> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let nodes = row.replicas.iter().filter_map(|place| map.node(place.node));
         nodes.filter(|node| map.members.standing(node.node).takes_replicas())
     }
 
     fn is_in_leader_zone(&self, node: &NodeDescription) -> bool {
-        let PlannerContext { map, planner_input, .. } = self.situation;
+        let PlannerContext { map, planner_input, .. } = self.context;
         planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node.node)))
     }
 
@@ -77,34 +77,34 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         // A silent node keeps its rank. Otherwise each restart would reorder all of its shards twice.
         self.reorderable_rows().find_map(|row| {
             let highest = self.candidates(row).max_by_key(rank)?.node;
-            let is_due = row.preferred_leader() != Some(highest) && (self.situation.is_reached)(highest);
+            let is_due = row.preferred_leader() != Some(highest) && (self.context.is_reachable)(highest);
             is_due.then_some((row, highest))
         })
     }
 
     /// A shard that prefers a node outside the leader zone, although it has one inside.
     fn next_into_zone(&self) -> Option<(&'a ShardRow, NodeId)> {
-        self.situation.planner_input.leader_zone?;
+        self.context.planner_input.leader_zone?;
 
         let is_inside = |node: &&NodeDescription| self.is_in_leader_zone(node);
         let load = |node: &&NodeDescription| self.loads[&node.node].preferred * 1_000 / node.weight.max(1) as usize;
         self.reorderable_rows().find_map(|row| {
-            self.situation.map.node(row.preferred_leader()?).filter(|leader| !is_inside(leader))?;
-            let receivers = self.candidates(row).filter(|node| (self.situation.is_reached)(node.node));
+            self.context.map.node(row.preferred_leader()?).filter(|leader| !is_inside(leader))?;
+            let receivers = self.candidates(row).filter(|node| (self.context.is_reachable)(node.node));
             Some((row, receivers.filter(is_inside).min_by_key(load)?.node))
         })
     }
 
     /// A shard of the node that prefers most, among those for which another node prefers two fewer.
     fn next_spread(&self) -> Option<(&'a ShardRow, NodeId)> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;
 
         // Below this level no mark protects an operator's choice, so only nodes that are being filled get leaders.
         let evens_all = map.members.level >= Level::LEADER_PLACEMENT && !map.members.awaits_acceptance;
         let receives = move |node: &NodeDescription| {
             (evens_all || map.members.standing(node.node) == Standing::Filling)
-                && (self.situation.is_reached)(node.node)
+                && (self.context.is_reachable)(node.node)
         };
 
         // The giver must lead more than the receiver will afterwards, and no leader leaves the leader zone. Otherwise

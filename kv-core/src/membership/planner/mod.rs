@@ -61,7 +61,7 @@ pub struct PlannerContext<'a, F> {
     /// The number of replicas that a shard should have.
     pub replication: usize,
     /// Whether a node answers.
-    pub is_reached: F,
+    pub is_reachable: F,
     /// Room, sizes and silence.
     pub planner_input: &'a PlannerInput,
 }
@@ -78,7 +78,7 @@ struct Load {
 }
 
 struct Planner<'a, F> {
-    situation: &'a PlannerContext<'a, F>,
+    context: &'a PlannerContext<'a, F>,
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that take replicas.
     active: Vec<NodeId>,
@@ -92,16 +92,16 @@ struct Planner<'a, F> {
 }
 
 /// The next commands, none of which depends on another.
-pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &PlannerContext<'_, F>) -> Vec<ClusterCommand> {
-    let map = situation.map;
+pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> Vec<ClusterCommand> {
+    let map = context.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(takes).collect();
-    let commands = removals(map, &situation.is_reached);
-    let loads = loads(map, situation.planner_input);
+    let commands = removals(map, &context.is_reachable);
+    let loads = loads(map, context.planner_input);
     let zones = Zones::of_map(map);
     let active_hosts = map.members.hosts.of_all(active.iter().copied());
     let partners = Partners::new(map, &active);
-    let mut planner = Planner { situation, loads, active, active_hosts, zones, partners, commands, plans_left: 0 };
+    let mut planner = Planner { context, loads, active, active_hosts, zones, partners, commands, plans_left: 0 };
 
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
@@ -122,12 +122,12 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &PlannerContext<'_, F>) -
 
 /// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
 /// member it hears of nothing. The first member of a host waits for the others.
-fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
+fn removals(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
     let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
     let holds = |node: &NodeId| places.clone().any(|place| place.node == *node);
     let leaving = map.members.standings.iter().filter(|(_, standing)| **standing == Standing::Leaving);
-    let deletes = |node: &NodeId| is_reached(*node) && map.members.removed.values().any(|at| at == node);
+    let deletes = |node: &NodeId| is_reachable(*node) && map.members.removed.values().any(|at| at == node);
     let empty = leaving.map(|(node, _)| *node).filter(|node| !holds(node) && !deletes(node));
     let alone = empty.filter(|node| map.members.hosts.members(*node).len() == 1);
     alone.map(|node| ClusterCommand::SetMemberState { node, member_state: Standing::Removed }).collect()
@@ -157,7 +157,7 @@ fn loads(map: &ShardMap, planner_input: &PlannerInput) -> BTreeMap<NodeId, Load>
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Plans the shards whose replicas must leave their nodes, or that have too few.
     fn repair(&mut self) {
-        let map = self.situation.map;
+        let map = self.context.map;
         let is_well = |row: &ShardRow| {
             row.shard != META_SHARD
                 && !map.members.plans.contains_key(&row.shard)
@@ -187,12 +187,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// The number of a shard's replicas on nodes that answer.
     fn reachable_replicas(&self, row: &ShardRow) -> usize {
-        row.replicas.iter().filter(|place| (self.situation.is_reached)(place.node)).count()
+        row.replicas.iter().filter(|place| (self.context.is_reachable)(place.node)).count()
     }
 
     /// Whether a node has room for so many bytes, besides the replicas that its host is being sent.
     fn has_free_space(&self, node: NodeId, bytes: u64) -> bool {
-        let free_space = self.situation.planner_input.free_space.get(&node);
+        let free_space = self.context.planner_input.free_space.get(&node);
         let incoming = self.partners.on_host_of(node).iter().map(|member| self.loads[member].incoming_bytes);
         free_space.is_none_or(|free_space| *free_space > incoming.fold(bytes, u64::saturating_add))
     }
@@ -201,14 +201,14 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// three of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends
     /// on it.
     fn without_lost_nodes(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
-        let PlannerContext { map, is_reached, planner_input, .. } = self.situation;
+        let PlannerContext { map, is_reachable, planner_input, .. } = self.context;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
         let is_lost = |node: &NodeId| {
             matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)
                 || (goes_first && planner_input.long_unreachable.contains(node))
         };
         let (left, silent): (Vec<_>, Vec<_>) =
-            row.replicas.iter().map(|place| place.node).partition(|node| is_reached(*node));
+            row.replicas.iter().map(|place| place.node).partition(|node| is_reachable(*node));
         let tolerates_more =
             left.len() > silent.len() && left.len() % 2 == 1 && left.len() / 2 < row.replicas.len() / 2;
         (tolerates_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
@@ -216,7 +216,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// The nodes that a shard should have its replicas on, if something is to change.
     fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
-        let members = &self.situation.map.members;
+        let members = &self.context.map.members;
         let plan = members.plans.get(&row.shard);
         let present = row.nodes();
         let planned: Vec<NodeId> =
@@ -229,7 +229,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
         let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
         // A dead node that answers again keeps the replicas that it still has.
-        let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.situation.is_reached)(*node);
+        let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.context.is_reachable)(*node);
 
         // A plan goes on unless it names a node that is to give up its replicas.
         if plan.is_some() && planned.iter().all(|node| is_good(node) || is_back(node)) {
@@ -246,11 +246,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         nodes.retain(|node| hosts.insert(members.hosts.of(*node)));
 
         let mut before = present.len().max(planned.len());
-        if row.shard != META_SHARD
-            && self.situation.planner_input.lowers_replicas
-            && before > self.situation.replication
-        {
-            before = self.situation.replication;
+        if row.shard != META_SHARD && self.context.planner_input.lowers_replicas && before > self.context.replication {
+            before = self.context.replication;
             // The preferred leader stays, and the fullest nodes give their replicas up.
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
@@ -316,19 +313,19 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return (self.desired_replicas(shard, before), tolerated_failures(before));
         }
         let wanted = self.desired_replicas(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
-        let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
-        let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
+        let drains = going.iter().any(|node| self.context.map.members.standing(*node) == Standing::Draining);
+        let enough = if drains { wanted.min(self.context.replication) } else { wanted };
         (wanted, tolerated_failures(before.min(enough)))
     }
 
     /// Whether a shard has a single replica, and should have more once there are nodes for them.
     fn is_only_copy(&self, row: &ShardRow) -> bool {
-        row.shard != META_SHARD && row.replicas.len() == 1 && self.situation.replication > 1
+        row.shard != META_SHARD && row.replicas.len() == 1 && self.context.replication > 1
     }
 
     /// Nodes whose replicas of the shard are not in its plan.
     fn leftovers(&self, shard: ShardId) -> Vec<NodeId> {
-        let plan = self.situation.map.members.plans.get(&shard);
+        let plan = self.context.map.members.plans.get(&shard);
         plan.into_iter().flat_map(|plan| &plan.others).map(|place| place.node).collect()
     }
 
@@ -338,7 +335,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             // It gives up replicas for the sake of zones only while all of them answer.
             self.zones.meta_replicas_max(&self.active_hosts).max(present).min(META_REPLICAS_MAX)
         } else {
-            self.situation.replication
+            self.context.replication
         };
         let possible = most.min(self.active_hosts.len());
         let is_even_between = possible.is_multiple_of(2) && possible != most;
@@ -348,15 +345,15 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The node for a further replica: one that keeps the crowding lowest, then one whose slice has the shard, then
     /// the one with the least load.
     fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
-        let map = self.situation.map;
+        let map = self.context.map;
         let leftovers = self.leftovers(row.shard);
         let is_candidate = |node: &&NodeDescription| {
             map.members.standing(node.node).takes_replicas()
                 && !map.members.hosts.shares(node.node, nodes)
                 && !leftovers.contains(&node.node)
                 && (row.shard == META_SHARD
-                    || self.has_free_space(node.node, self.situation.planner_input.bytes_of(row.shard)))
-                && (self.situation.is_reached)(node.node)
+                    || self.has_free_space(node.node, self.context.planner_input.bytes_of(row.shard)))
+                && (self.context.is_reachable)(node.node)
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
         let rank = |node: &&NodeDescription| {
@@ -371,13 +368,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// A node's replicas by its weight, in thousandths.
     fn load(&self, node: NodeId) -> usize {
-        let weight = self.situation.map.node(node).map_or(1, |known| known.weight.max(1));
+        let weight = self.context.map.node(node).map_or(1, |known| known.weight.max(1));
         self.loads[&node].replicas * 1_000 / weight as usize
     }
 
     /// Whether no change of a shard is under way or was just planned.
     fn is_stable(&self, row: &ShardRow) -> bool {
-        let members = &self.situation.map.members;
+        let members = &self.context.map.members;
         let is_planned =
             |command: &ClusterCommand| matches!(command, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
         !members.plans.contains_key(&row.shard)
@@ -388,7 +385,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Adds a plan to the commands, and counts it.
     fn plan(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
         debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
-        debug_assert!(self.situation.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
+        debug_assert!(self.context.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
 
         self.partners.record_plan(row, &nodes);
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_reordering_only(row, &nodes)));
@@ -398,7 +395,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;
-            load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.planner_input.bytes_of(row.shard));
+            load.incoming_bytes = load.incoming_bytes.saturating_add(self.context.planner_input.bytes_of(row.shard));
             load.replicas += usize::from(row.shard != META_SHARD);
         }
 

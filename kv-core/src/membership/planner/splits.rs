@@ -15,7 +15,7 @@ use crate::model::{command::ClusterCommand, shard_map::ShardRow, types::NodeId};
 
 /// A shard is not split if the widest arc has about this many times its width. The hash spreads keys evenly, so such a
 /// shard is large by keys with one hash tag, which no cut can part.
-const NARROWER_MAX: u64 = 16;
+const WIDTH_RATIO_MAX: u64 = 16;
 
 fn width(row: &ShardRow) -> u64 {
     row.arc.map_or(0, |arc| arc.last.0 - arc.first.0)
@@ -24,8 +24,8 @@ fn width(row: &ShardRow) -> u64 {
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Plans the splits that can begin now.
     pub(super) fn split(&mut self) {
-        let map = self.situation.map;
-        let planner_input = self.situation.planner_input;
+        let map = self.context.map;
+        let planner_input = self.context.planner_input;
         let members = &map.members;
         let splits = map.members.splits.values();
         // A planned split counts as a shard already, though its child has no row yet. The meta shard does not count.
@@ -40,7 +40,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let mut busy: BTreeSet<NodeId> = splits.flat_map(|split| &split.replicas).map(|place| place.node).collect();
 
         let mut rows: Vec<&ShardRow> =
-            map.shards.iter().filter(|row| is_wider(row, NARROWER_MAX) && self.can_split(row)).collect();
+            map.shards.iter().filter(|row| is_wider(row, WIDTH_RATIO_MAX) && self.can_split(row)).collect();
         // Oversized shards go first, then those whose child adds to the least loaded nodes.
         rows.sort_by_cached_key(|row| {
             (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
@@ -65,16 +65,16 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// Whether there are too few shards for the nodes, and the cluster may change that.
     pub(super) fn splits_are_due(&self) -> bool {
-        let map = self.situation.map;
-        !map.members.awaits_acceptance && map.shards.len() <= self.situation.planner_input.shards_min
+        let map = self.context.map;
+        !map.members.awaits_acceptance && map.shards.len() <= self.context.planner_input.shards_min
     }
 
     fn can_split(&self, row: &ShardRow) -> bool {
-        let members = &self.situation.map.members;
-        let half = self.situation.planner_input.bytes_of(row.shard) / 2;
+        let members = &self.context.map.members;
+        let half = self.context.planner_input.bytes_of(row.shard) / 2;
         let is_eligible = |node: NodeId| {
             members.standing(node).takes_replicas()
-                && (self.situation.is_reached)(node)
+                && (self.context.is_reachable)(node)
                 && self.has_free_space(node, half)
         };
         self.is_free(row) && row.replicas.iter().all(|place| is_eligible(place.node))

@@ -21,7 +21,7 @@ use crate::model::{
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Plans the shards that could lie better in the zones.
     pub(super) fn spread(&mut self) {
-        let map = self.situation.map;
+        let map = self.context.map;
         // An older build that came to lead would give the meta shard five replicas again.
         if map.members.level < Level::ZONE_PLACEMENT
             || map.members.awaits_acceptance
@@ -47,7 +47,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The nodes on which a shard is less crowded, if it can go there now.
     fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
         let present = row.nodes();
-        let is_eligible = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
+        let is_eligible = |node: &NodeId| self.active.contains(node) && (self.context.is_reachable)(*node);
         if !self.is_stable(row) || !present.iter().all(is_eligible) {
             return None;
         }
@@ -76,7 +76,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         while nodes.len() > replicas {
             let rank = |at: &usize| {
                 (
-                    Reverse((self.situation.is_reached)(nodes[*at])),
+                    Reverse((self.context.is_reachable)(nodes[*at])),
                     self.zones.count_in_same_zone(nodes[*at], nodes),
                     *at,
                 )

@@ -144,7 +144,7 @@ pub struct GroupExtra {
     /// The group.
     pub name: Name,
     /// Whether a new message goes first the next time that it competes with a retry.
-    pub is_turn_of_new: bool,
+    pub new_goes_first: bool,
     /// The number of its retries in timers and in its return queue.
     pub retries: u64,
     /// Its return queue.
@@ -186,7 +186,7 @@ impl Extra {
     pub(crate) fn group_mut(&mut self, name: &Name) -> &mut GroupExtra {
         let at = self.groups.iter().position(|group| group.name == *name).unwrap_or_else(|| {
             let returns = ReturnQueue { group_id: self.next_number(), positions: 0..0 };
-            self.groups.push(GroupExtra { name: name.clone(), is_turn_of_new: false, retries: 0, returns });
+            self.groups.push(GroupExtra { name: name.clone(), new_goes_first: false, retries: 0, returns });
             self.groups.len() - 1
         });
         &mut self.groups[at]
@@ -242,7 +242,7 @@ impl Extra {
 
         put_list(&mut out, &self.groups, |out, group| {
             put_name(out, &group.name);
-            put_u8(out, group.is_turn_of_new.into());
+            put_u8(out, group.new_goes_first.into());
             put_number(out, group.retries);
             group.returns.encode(out);
         });
@@ -268,7 +268,7 @@ impl Extra {
         let group = |reader: &mut Reader| {
             Ok(GroupExtra {
                 name: name(reader)?,
-                is_turn_of_new: reader.bool()?,
+                new_goes_first: reader.bool()?,
                 retries: number(reader)?,
                 returns: ReturnQueue::decode(reader)?,
             })

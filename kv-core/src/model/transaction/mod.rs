@@ -25,7 +25,7 @@ pub const TRANSACTION_KEYS_MAX: usize = 128;
 pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Stands before a transaction with computed writes, in place of its number of requirements.
-const COMPUTES: u64 = 255;
+const COMPUTED_WRITES_MARKER: u64 = 255;
 
 /// A transaction. If all requirements hold, its keys are read and then written, at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -272,7 +272,7 @@ impl Transaction {
         // No transaction has 255 requirements, so the marker can take the place of their count. Transactions without it
         // keep the encoding of level 2.
         if self.computes() {
-            put_varint(out, COMPUTES);
+            put_varint(out, COMPUTED_WRITES_MARKER);
             put_list(out, &self.increments, |out, (key, by)| {
                 put_bytes(out, key.as_bytes());
                 put_u64(out, by.cast_unsigned());
@@ -320,7 +320,7 @@ impl Transaction {
         let mut count = reader.varint()?;
         let mut increments = Vec::new();
         let mut topic = None;
-        if count == COMPUTES {
+        if count == COMPUTED_WRITES_MARKER {
             increments = decode_list(reader, |reader| Ok((decode_key(reader)?, reader.u64()?.cast_signed())))?;
             topic = reader.bool()?.then(|| TopicCommand::decode(reader).map(Box::new)).transpose()?;
             if increments.is_empty() && topic.is_none() {

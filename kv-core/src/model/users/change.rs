@@ -4,7 +4,7 @@
 
 use std::{fmt, sync::Arc};
 
-use super::{FORMER_MAX, Need, PREFIXES_MAX, Rights, TABLE_BYTES_MAX, TokenHash, USERS_MAX, User, Users, is_name};
+use super::{Need, OLD_TOKENS_MAX, PREFIXES_MAX, Rights, TABLE_BYTES_MAX, TokenHash, USERS_MAX, User, Users, is_name};
 use crate::model::types::KEY_BYTES_MAX;
 
 /// A change of the table.
@@ -139,7 +139,11 @@ impl User {
             *until = seconds.saturating_add(overlap).min(*until);
             seconds < *until
         });
-        if self.former.len() > FORMER_MAX { Err(UserChangeError::TooManyOldTokens) } else { Ok(Self { token, ..self }) }
+        if self.former.len() > OLD_TOKENS_MAX {
+            Err(UserChangeError::TooManyOldTokens)
+        } else {
+            Ok(Self { token, ..self })
+        }
     }
 }
 

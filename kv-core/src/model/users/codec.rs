@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    AUDIT_EVENT_BYTES_MAX, AuditEvent, Credential, FORMER_MAX, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Rights, TokenHash,
-    USERS_MAX, User, UserChange, UserStoreCommand, Users,
+    AUDIT_EVENT_BYTES_MAX, AuditEvent, Credential, Limits, NAME_BYTES_MAX, OLD_TOKENS_MAX, PREFIXES_MAX, Rights,
+    TokenHash, USERS_MAX, User, UserChange, UserStoreCommand, Users,
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
@@ -226,7 +226,7 @@ fn user(reader: &mut Reader) -> Decoded<User> {
         rights: permissions(reader)?,
         limits: Limits { operations: reader.u32()?, bytes: reader.u32()?, connections: reader.u32()? },
         token: token(reader)?,
-        former: list(reader, FORMER_MAX, |reader| Ok((token(reader)?, reader.varint()?)))?,
+        former: list(reader, OLD_TOKENS_MAX, |reader| Ok((token(reader)?, reader.varint()?)))?,
     })
 }
 

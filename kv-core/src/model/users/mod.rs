@@ -28,7 +28,7 @@ pub const USERS_MAX: usize = 1_000;
 /// Most encoded bytes of the table, which travels in one message. A change past it is refused.
 pub const TABLE_BYTES_MAX: usize = 512 * 1024;
 /// Most old tokens of a user that are still valid. A further rotation with an overlap is refused.
-pub const FORMER_MAX: usize = 4;
+pub const OLD_TOKENS_MAX: usize = 4;
 /// Longest name of a user in bytes, as that of a certificate's common name.
 pub const NAME_BYTES_MAX: usize = 64;
 

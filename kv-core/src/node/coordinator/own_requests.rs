@@ -43,7 +43,7 @@ impl OwnRequests {
     /// Gives a replica here a request, which it must answer within so many microseconds.
     pub(super) fn submit(
         &mut self,
-        asker: Requester,
+        requester: Requester,
         shard: ShardId,
         operation: Operation,
         micros: u64,
@@ -52,7 +52,7 @@ impl OwnRequests {
     ) {
         self.submitted += 1;
         let id = RequestId::of_node(self.submitted);
-        self.waiting.insert(id, asker);
+        self.waiting.insert(id, requester);
         match shards.peers.check_operation(&operation, cx.map.map()) {
             Ok(()) => {
                 shards.submit(Request { id, shard, epoch: None, deadline: cx.now.plus_micros(micros), operation }, cx)
@@ -75,7 +75,7 @@ impl OwnRequests {
         let is_own = |output: &mut Output| matches!(output, Output::Reply { request, .. } if request.is_of_node());
         for output in outputs.extract_if(first.., is_own) {
             if let Output::Reply { request, result } = output {
-                self.replies.extend(self.waiting.remove(&request).map(|asker| (asker, result)));
+                self.replies.extend(self.waiting.remove(&request).map(|requester| (requester, result)));
             }
         }
     }

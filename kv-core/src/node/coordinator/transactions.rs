@@ -41,7 +41,7 @@ const TRANSACTIONS_MAX: usize = 4_096;
 /// Most bytes of them, on a node with much memory.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes that each key of a transaction counts for beside its own: steps and locks have copies of it.
-const KEY_BYTES: usize = 512;
+const KEY_OVERHEAD_BYTES: usize = 512;
 /// The pause after an abort is up to so many ticks.
 const BACKOFF_TICKS_MAX: u64 = 4;
 /// So many pausing transactions of one primary shard, each aborted more than once, back off together.
@@ -378,7 +378,7 @@ impl Transactions {
 }
 
 fn memory_cost(transaction: &Transaction) -> usize {
-    transaction.bytes() + KEY_BYTES * transaction.keys().count()
+    transaction.bytes() + KEY_OVERHEAD_BYTES * transaction.keys().count()
 }
 
 fn timed_out(outcome: Outcome) -> Error {

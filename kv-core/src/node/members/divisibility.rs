@@ -18,7 +18,7 @@ use crate::{
 
 /// Each side of a divisible shard holds one part in so many of `split_bytes`. A shard that is not divisible is measured
 /// again when it has grown by the same share.
-const PARTS: u64 = 4;
+const SPLIT_BYTES_DIVISOR: u64 = 4;
 
 /// The measurements of the oversized shards that this node leads.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl Divisibility {
 
         // Sums that were taken before a split say nothing about the present arc.
         measurement.slices.take_if(|slices| Some(slices.arc) != size.arc);
-        let enough_bytes = split_bytes / PARTS;
+        let enough_bytes = split_bytes / SPLIT_BYTES_DIVISOR;
         if measurement.slices.is_some_and(|slices| slices.can_be_split(enough_bytes)) {
             return size;
         }
@@ -87,7 +87,9 @@ impl Divisibility {
     pub(crate) fn indivisible(&self, replicas: &Replicas, split_bytes: u64) -> Vec<ShardId> {
         let is_indivisible = |replica: &&Replica| {
             let measurement = self.0.get(&replica.id()).filter(|it| !it.is_outdated(replica.size(), split_bytes));
-            measurement.and_then(|it| it.slices).is_some_and(|slices| !slices.can_be_split(split_bytes / PARTS))
+            measurement
+                .and_then(|it| it.slices)
+                .is_some_and(|slices| !slices.can_be_split(split_bytes / SPLIT_BYTES_DIVISOR))
         };
         replicas.iter().filter(|replica| replica.leads()).filter(is_indivisible).map(Replica::shard).collect()
     }
@@ -98,7 +100,8 @@ impl Measurement {
     fn is_outdated(&self, size: ShardSize, split_bytes: u64) -> bool {
         let Some(slices) = self.slices else { return true };
         let measured_bytes = slices.total_bytes();
-        size.bytes >= measured_bytes + measured_bytes / PARTS || self.basis.is_none_or(|(_, of)| of != split_bytes)
+        size.bytes >= measured_bytes + measured_bytes / SPLIT_BYTES_DIVISOR
+            || self.basis.is_none_or(|(_, of)| of != split_bytes)
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct ReplicaLifecycle {
     /// Replicas of split children whose files the checkpoint thread is copying.
     copying: BTreeSet<ReplicaId>,
     /// Replicas whose files are being deleted, although the log does not have them, with the number of jobs for that.
-    clearing: BTreeMap<ReplicaId, u32>,
+    deleting: BTreeMap<ReplicaId, u32>,
     /// Replicas that were removed from this node for good.
     tombstones: BTreeSet<ReplicaId>,
     /// Those of them whose files are deleted once this block is synced.
@@ -62,7 +62,7 @@ impl ReplicaLifecycle {
 
     /// Whether a replica is about to be created without a state, or files of it are being deleted.
     pub(crate) fn is_pending(&self, replica: ReplicaId) -> bool {
-        self.pending_creation.contains_key(&replica) || self.clearing.contains_key(&replica)
+        self.pending_creation.contains_key(&replica) || self.deleting.contains_key(&replica)
     }
 
     /// Whether a replica was removed from this node for good.
@@ -137,20 +137,20 @@ impl ReplicaLifecycle {
 
     /// Deletes the files of a replica that the log does not have.
     pub(crate) fn delete_files(&mut self, replica: ReplicaId, outputs: &mut Vec<Output>) {
-        *self.clearing.entry(replica).or_default() += 1;
+        *self.deleting.entry(replica).or_default() += 1;
         outputs.push(destroy(replica));
     }
 
     /// The checkpoint thread has deleted the files of a replica. If one is to come under that id, it is created now.
     pub(crate) fn files_deleted(&mut self, replica: ReplicaId, replicas: &mut Replicas, cx: &mut Context<'_>) {
-        if let Some(left) = self.clearing.get_mut(&replica) {
+        if let Some(left) = self.deleting.get_mut(&replica) {
             debug_assert!(*left > 0, "a replica counts as being cleared only while a job for that is under way");
             *left -= 1;
             if *left > 0 {
                 // Another deletion follows, and would take the new files.
                 return;
             }
-            self.clearing.remove(&replica);
+            self.deleting.remove(&replica);
         }
         let Some((shard, configuration)) = self.pending_creation.remove(&replica) else { return };
         // The map may have changed during the deletion.

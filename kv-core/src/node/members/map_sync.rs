@@ -33,10 +33,10 @@ use crate::{
 /// Ticks between two checks of whether map and description are up to date.
 const MAP_TICKS: u64 = 20;
 /// The same while addresses are lacking on the map: without them no client finds the nodes.
-const MAP_TICKS_LACKING: u64 = 2;
+const INCOMPLETE_MAP_TICKS: u64 = 2;
 
 /// Nodes that are asked for a map although the map here does not have them.
-const STRANGERS_MAX: usize = 4;
+const UNKNOWN_NODES_MAX: usize = 4;
 
 /// The greatest version of a map that is taken: far above what the meta shard's revision reaches, so that a newer one
 /// is never shut out.
@@ -53,7 +53,7 @@ pub(crate) struct MapSync {
     unconfirmed: Option<(NodeId, ShardMap)>,
     /// Nodes that are not on the map here, but speak as if they held replicas of the same shards. All nodes that the
     /// map has may be gone.
-    strangers: Vec<NodeId>,
+    unknown_nodes: Vec<NodeId>,
     /// Something showed that there is a newer map.
     is_outdated: bool,
     /// Changes did not apply to the map here.
@@ -73,7 +73,7 @@ impl MapSync {
             own: None,
             ticks: 0,
             unconfirmed: None,
-            strangers: Vec::new(),
+            unknown_nodes: Vec::new(),
             is_outdated: false,
             needs_whole: false,
             fetches: 0,
@@ -89,9 +89,9 @@ impl MapSync {
     /// Asks for a map at the next tick, and from now on this node too.
     pub(crate) fn fetch_also_from(&mut self, node: NodeId, map: &CheckedMap) {
         self.fetch_soon();
-        if map.node(node).is_none() && !self.strangers.contains(&node) {
-            self.strangers.truncate(STRANGERS_MAX - 1);
-            self.strangers.insert(0, node);
+        if map.node(node).is_none() && !self.unknown_nodes.contains(&node) {
+            self.unknown_nodes.truncate(UNKNOWN_NODES_MAX - 1);
+            self.unknown_nodes.insert(0, node);
         }
     }
 
@@ -104,7 +104,7 @@ impl MapSync {
     /// Has the node's description recorded, and asks for a newer map, when that is due.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let is_lacking = view.map.map().nodes.iter().any(|node| node.client_address.is_empty());
-        let interval = if is_lacking { MAP_TICKS_LACKING } else { MAP_TICKS };
+        let interval = if is_lacking { INCOMPLETE_MAP_TICKS } else { MAP_TICKS };
         let is_due = self.ticks.is_multiple_of(interval) || std::mem::take(&mut self.is_outdated);
         self.ticks += 1;
         if !is_due {
@@ -131,14 +131,14 @@ impl MapSync {
 
     /// The node to ask next: every other time one with a replica of the meta shard.
     fn next_source(&mut self, view: NodeView<'_>) -> Option<NodeId> {
-        debug_assert!(self.strangers.len() <= STRANGERS_MAX, "the strangers stay within their bound");
+        debug_assert!(self.unknown_nodes.len() <= UNKNOWN_NODES_MAX, "the strangers stay within their bound");
         self.fetches += 1;
 
         // All nodes that held the meta shard on the map here may have given it up since. So every other request goes to
         // any node.
         let mut nodes: Vec<NodeId> = match self.fetches % 2 {
-            0 if view.level() > Level::FIRST || !self.strangers.is_empty() => {
-                view.nodes().chain(self.strangers.iter().copied()).collect()
+            0 if view.level() > Level::FIRST || !self.unknown_nodes.is_empty() => {
+                view.nodes().chain(self.unknown_nodes.iter().copied()).collect()
             }
             _ => meta::nodes(view.map).collect(),
         };
@@ -173,7 +173,7 @@ impl MapSync {
         debug_assert_eq!(is_taken, map.map().version > before, "a map is replaced only by one of a higher version");
         if is_taken {
             self.unconfirmed = None;
-            self.strangers.clear();
+            self.unknown_nodes.clear();
         }
         is_taken
     }
@@ -190,13 +190,13 @@ impl MapSync {
         if changes.changed.version <= map.map().version {
             return false;
         }
-        let Some(told) = map.with_changes(changes) else {
+        let Some(received) = map.with_changes(changes) else {
             // The changes don't fit the map here, so the next request asks for a whole map.
             self.needs_whole = true;
             return false;
         };
         point!(MapReceivedAsDelta);
-        self.handle_map(from, &told, map, outputs)
+        self.handle_map(from, &received, map, outputs)
     }
 
     /// A peer sends its map.
@@ -204,25 +204,25 @@ impl MapSync {
     pub(crate) fn handle_map(
         &mut self,
         from: NodeId,
-        told: &ShardMap,
+        received: &ShardMap,
         map: &mut CheckedMap,
         outputs: &mut Vec<Output>,
     ) -> bool {
         self.needs_whole = false;
         // Until members can change, a map can differ from that of the founding only in addresses, and only a node with
         // the meta shard may send one. Later any layout is possible, so the sender must be trusted or confirmed.
-        let can_members_change = told.members.level >= Level::MEMBERS;
-        let is_possible = (can_members_change || self.has_initial_layout(told))
-            && told.version.0 <= VERSION_MAX
-            && CheckedMap::new(told.clone()).is_ok();
+        let can_members_change = received.members.level >= Level::MEMBERS;
+        let is_possible = (can_members_change || self.has_initial_layout(received))
+            && received.version.0 <= VERSION_MAX
+            && CheckedMap::new(received.clone()).is_ok();
         let reason = match (is_possible, can_members_change) {
             (false, _) => MessageRefusal::InvalidMap,
             (true, true) => {
-                return told.version > map.map().version
-                    && self.is_trusted(from, told, map)
-                    && self.install_map(told, map);
+                return received.version > map.map().version
+                    && self.is_trusted(from, received, map)
+                    && self.install_map(received, map);
             }
-            (true, false) if meta::nodes(map).any(|node| node == from) => return self.install_map(told, map),
+            (true, false) if meta::nodes(map).any(|node| node == from) => return self.install_map(received, map),
             (true, false) => MessageRefusal::MapWithoutMetaReplica,
         };
         refuse(from, None, reason, outputs);
@@ -237,12 +237,12 @@ impl MapSync {
     }
 
     /// Whether a newer map may be taken from this peer. If not, it is kept until a second one tells the same.
-    fn is_trusted(&mut self, from: NodeId, told: &ShardMap, map: &CheckedMap) -> bool {
+    fn is_trusted(&mut self, from: NodeId, received: &ShardMap, map: &CheckedMap) -> bool {
         let has_meta = map.replicas_of(META_SHARD).any(|place| place.node == from);
-        let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, heard)| *other != from && heard == told);
+        let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, heard)| *other != from && heard == received);
         point!(MapConfirmedByTwo if !has_meta && is_confirmed);
         if !has_meta && !is_confirmed {
-            self.unconfirmed = Some((from, told.clone()));
+            self.unconfirmed = Some((from, received.clone()));
         }
         has_meta || is_confirmed
     }

@@ -23,9 +23,9 @@ pub(crate) struct Peers {
     own: NodeId,
     contacts: BTreeMap<NodeId, PeerConnection>,
     /// A peer of a lower level than this build's has been met since the start.
-    has_met_older: bool,
+    has_seen_older_build: bool,
     /// Silent nodes that a person has left out of the raise of the cluster's level.
-    left_out: BTreeSet<NodeId>,
+    excluded_from_upgrade: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -37,15 +37,15 @@ struct PeerConnection {
 
 impl Peers {
     pub(crate) fn new(own: NodeId) -> Self {
-        Self { own, contacts: BTreeMap::new(), has_met_older: false, left_out: BTreeSet::new() }
+        Self { own, contacts: BTreeMap::new(), has_seen_older_build: false, excluded_from_upgrade: BTreeSet::new() }
     }
 
     /// A peer has connected with a build of this level, or has gone. `own_level` is that of this build.
     pub(crate) fn update_connection(&mut self, peer: NodeId, level: Option<Level>, own_level: Level) {
         let known = self.contacts.remove(&peer);
         if let Some(level) = level {
-            self.left_out.remove(&peer);
-            self.has_met_older |= level < own_level;
+            self.excluded_from_upgrade.remove(&peer);
+            self.has_seen_older_build |= level < own_level;
 
             // A peer that comes back with another build starts its count anew.
             let ticks = known.filter(|known| known.level == level).map_or(0, |known| known.ticks);
@@ -63,7 +63,7 @@ impl Peers {
     }
 
     pub(super) fn has_seen_older_build(&self) -> bool {
-        self.has_met_older
+        self.has_seen_older_build
     }
 
     fn level_of(&self, peer: NodeId) -> Option<Level> {
@@ -73,16 +73,17 @@ impl Peers {
     /// The lowest level of the members' builds, if all answer, and have run them for a while if one of them was older.
     pub(super) fn agreed_level(&self, view: NodeView<'_>) -> Option<Level> {
         debug_assert!(
-            self.left_out.iter().all(|node| !self.contacts.contains_key(node)),
+            self.excluded_from_upgrade.iter().all(|node| !self.contacts.contains_key(node)),
             "only silent nodes are left out"
         );
-        let mut others = view.peers().filter(|node| !self.left_out.contains(node));
+        let mut others = view.peers().filter(|node| !self.excluded_from_upgrade.contains(node));
 
         // During a rolling upgrade an operator may still want to go back, and a raise would forbid that. So once an
         // older build was met, each peer must have run the new one for a while.
         others.try_fold(view.settings.level, |lowest, node| {
             let contact = self.contacts.get(&node)?;
-            (!self.has_met_older || contact.ticks >= view.settings.raise_ticks).then_some(lowest.min(contact.level))
+            (!self.has_seen_older_build || contact.ticks >= view.settings.raise_ticks)
+                .then_some(lowest.min(contact.level))
         })
     }
 
@@ -123,7 +124,7 @@ impl Peers {
             && !self.contacts.contains_key(node)
             && view.map.map().shards.iter().all(has_quorum)
         {
-            self.left_out.insert(*node);
+            self.excluded_from_upgrade.insert(*node);
             older.clear();
         }
         if older.is_empty() {

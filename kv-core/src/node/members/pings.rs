@@ -33,7 +33,7 @@ const PING_TICKS: u64 = 3;
 /// A verdict takes the medians of so many answers: those of four and a half seconds.
 const SAMPLES: usize = 30;
 /// A slow partner takes more than so many times as long as the others.
-const SLOW_TIMES: u64 = 3;
+const SLOW_FACTOR: u64 = 3;
 /// A sync that has ended longer ago says nothing about the disk.
 const SYNC_FRESH_MICROS: u64 = 1_000_000;
 
@@ -56,7 +56,7 @@ struct Partner {
     /// Only the first answer after each ping counts. A node that wakes from a pause answers many pings at once.
     awaits_answer: bool,
     /// Its last ping, and the tick at which that came.
-    told: Option<(Ping, u64)>,
+    last_ping: Option<(Ping, u64)>,
     /// It is in another site, so its verdicts on this node's delay don't count.
     is_distant: bool,
 }
@@ -82,11 +82,11 @@ impl Partner {
     }
 
     fn is_healthy(&self) -> bool {
-        self.told.is_some_and(|(ping, _)| ping.is_healthy())
+        self.last_ping.is_some_and(|(ping, _)| ping.is_healthy())
     }
 
     fn reports_slow(&self, reason: SlowReason) -> bool {
-        self.told.is_some_and(|(ping, _)| ping.slow_reason == Some(reason))
+        self.last_ping.is_some_and(|(ping, _)| ping.slow_reason == Some(reason))
     }
 
     /// An idle disk is not a fast one, so it has no median.
@@ -115,7 +115,7 @@ impl Pings {
 
     /// The last ping of each partner that has lately sent one.
     pub(crate) fn recent(&self) -> Vec<(NodeId, Ping)> {
-        self.partners.iter().filter_map(|(node, partner)| Some((*node, partner.told?.0))).collect()
+        self.partners.iter().filter_map(|(node, partner)| Some((*node, partner.last_ping?.0))).collect()
     }
 
     /// Whether a partner's last answer told of a sync that takes an election timeout.
@@ -142,7 +142,7 @@ impl Pings {
     /// Takes a partner's verdict, and answers it.
     pub(crate) fn handle_ping(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
         if let Some(partner) = self.partners.get_mut(&from) {
-            partner.told = Some((ping, self.ticks));
+            partner.last_ping = Some((ping, self.ticks));
         }
 
         // A stalled disk ends no sync, and would look idle. So the sync that is running counts too.
@@ -176,7 +176,7 @@ impl Pings {
 
         // A verdict expires, or a partner that has stopped pinging would keep this node slow for ever.
         for partner in self.partners.values_mut() {
-            partner.told.take_if(|(_, came)| self.ticks - *came > view.settings.election_ticks);
+            partner.last_ping.take_if(|(_, came)| self.ticks - *came > view.settings.election_ticks);
         }
 
         let margin_micros = settings.value(Setting::SlowMs).saturating_mul(1_000);
@@ -212,7 +212,7 @@ impl Pings {
 
     /// Counts the partners' verdicts on this node.
     fn count_slow_votes(&self, settings: &SettingSync, view: NodeView<'_>) -> SlowVotes {
-        let told = self.partners.values().filter_map(|partner| partner.told).map(|(ping, _)| ping);
+        let told = self.partners.values().filter_map(|partner| partner.last_ping).map(|(ping, _)| ping);
         let near = self.partners.values().filter(|partner| !partner.is_distant);
         let delay = near.filter(|partner| partner.reports_slow(SlowReason::Delay)).count();
 
@@ -255,7 +255,7 @@ impl Pings {
         }
 
         let has_slow_partner = self.partners.values().any(|partner| {
-            partner.told.is_some_and(|(ping, _)| ping.is_ineligible) && partner.sync_micros() > Some(margin_micros)
+            partner.last_ping.is_some_and(|(ping, _)| ping.is_ineligible) && partner.sync_micros() > Some(margin_micros)
         });
         if (has_slow_partner || self.slow_reason() == Some(SlowReason::Disk)) && !cx.pressure.is_degraded() {
             cx.outbox.batcher.push(Vec::new());
@@ -316,7 +316,7 @@ fn is_outlier(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool
 }
 
 fn is_much_longer(own: u64, usual: u64, margin_micros: u64) -> bool {
-    own > usual.saturating_mul(SLOW_TIMES) && own > usual.saturating_add(margin_micros)
+    own > usual.saturating_mul(SLOW_FACTOR) && own > usual.saturating_add(margin_micros)
 }
 
 #[cfg(test)]

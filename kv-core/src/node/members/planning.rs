@@ -105,9 +105,9 @@ impl PlannerDriver {
 
         let map = view.map.map();
         let planner_input = &self.planner_input(settings, peers, replicas, view);
-        let is_reached = |node: NodeId| peers.is_connected(node);
+        let is_reachable = |node: NodeId| peers.is_connected(node);
         let commands =
-            next_commands(&PlannerContext { map, replication: settings.replication(), is_reached, planner_input });
+            next_commands(&PlannerContext { map, replication: settings.replication(), is_reachable, planner_input });
 
         let reorders = |command: &ClusterCommand| match command {
             ClusterCommand::Plan { shard, nodes, .. } => {
@@ -194,7 +194,10 @@ impl PlannerDriver {
             shards_max: shards_max(view),
             gathers_leaders: settings.of_cluster().gathers_leaders(),
             leader_zone: settings.of_cluster().get(Setting::LeaderZone),
-            chosen: replicas.state(META_SHARD).map(|meta| meta.chosen_leaders().clone()).unwrap_or_default(),
+            operator_chosen_leaders: replicas
+                .state(META_SHARD)
+                .map(|meta| meta.chosen_leaders().clone())
+                .unwrap_or_default(),
         }
     }
 

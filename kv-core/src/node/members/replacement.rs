@@ -22,7 +22,7 @@ use crate::{
 
 /// Time for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
 /// before the leader has connected to a member.
-const CLAIM_MICROS: u64 = 3_000_000;
+const CLAIM_MICROS_MIN: u64 = 3_000_000;
 /// Time after which a claim is forgotten.
 const CLAIM_MICROS_MAX: u64 = 60_000_000;
 
@@ -68,7 +68,7 @@ impl AddressClaims {
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
-            let has_lasted = claim.1 >= CLAIM_MICROS;
+            let has_lasted = claim.1 >= CLAIM_MICROS_MIN;
 
             // The old disk may be all that can bring back a shard without a majority, so the member stays while it has
             // such a shard.

@@ -78,12 +78,12 @@ impl SettingSync {
     pub(crate) fn handle_settings(
         &mut self,
         from: NodeId,
-        told: &ClusterSettings,
+        received: &ClusterSettings,
         map: &CheckedMap,
         settings: &mut Settings,
     ) {
         if meta::nodes(map).any(|node| node == from) {
-            self.apply(told, settings);
+            self.apply(received, settings);
         }
     }
 

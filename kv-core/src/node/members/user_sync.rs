@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Ticks between two messages with the version, each to another member.
-const TELL_TICKS: u64 = 10;
+const GOSSIP_TICKS: u64 = 10;
 
 /// The node's table of users.
 #[derive(Debug)]
@@ -73,11 +73,11 @@ impl UserSync {
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let Some(users) = self.users.clone() else { return };
         self.ticks += 1;
-        if !self.ticks.is_multiple_of(TELL_TICKS) {
+        if !self.ticks.is_multiple_of(GOSSIP_TICKS) {
             return;
         }
 
-        let turn = self.ticks / TELL_TICKS % view.peers().count().max(1) as u64;
+        let turn = self.ticks / GOSSIP_TICKS % view.peers().count().max(1) as u64;
         if let Some(peer) = view.peers().nth(turn as usize) {
             self.send_version(peer, outputs);
         }

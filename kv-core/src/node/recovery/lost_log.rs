@@ -48,7 +48,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
         let unlogged = RecoveredShard { replica, ..RecoveredShard::default() };
         let verified = verify_checkpoints(&mut disks.checkpoints, &unlogged, &mut read)?;
         let reasons = skipped.entry(replica).or_insert(verified.skipped);
-        let Some(footer) = verified.whole else { continue };
+        let Some(footer) = verified.newest_intact else { continue };
         let Some(boundary) = boundary_of(&footer) else { continue };
 
         // A copy that was prepared before a split's cut looks like the child's first state, but has no confirmation.

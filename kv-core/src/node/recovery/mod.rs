@@ -147,7 +147,7 @@ struct Candidate<'a> {
     /// Term and index of its last entry.
     last: (Term, LogIndex),
     /// Whether the node's log, which all its shards share, has lost synced entries.
-    may_lack_entries: bool,
+    may_miss_entries: bool,
     /// `None` in the meta shard.
     extent: Option<Extent>,
 }
@@ -413,7 +413,7 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
-            may_lack_entries: left.has_lost_log || !left.truncated.is_empty(),
+            may_miss_entries: left.has_lost_log || !left.truncated.is_empty(),
             extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };
@@ -440,7 +440,7 @@ fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
 fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
     let committed = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(committed.0);
-    let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_lack_entries;
+    let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_miss_entries;
     let is_left = |replica: ReplicaId| {
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate))
     };

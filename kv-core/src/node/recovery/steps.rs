@@ -104,11 +104,11 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
         let mut verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
         if verified.is_log_truncated {
             verified.skipped.push(format!("r{} has a checkpoint beyond the end of the log", shard.replica));
-        } else if verified.whole.is_none() && shard.boundary.index > LogIndex(1) {
+        } else if verified.newest_intact.is_none() && shard.boundary.index > LogIndex(1) {
             verified.skipped.push(format!("r{} has no whole checkpoint from which the log goes on", shard.replica));
         }
 
-        checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
+        checkpoints.extend(verified.newest_intact.map(|footer| (shard.replica, footer)));
         damaged.insert(shard.replica, verified.corrupt);
         truncated.extend(verified.is_log_truncated.then_some(*id));
         skipped.insert(shard.replica, verified.skipped);

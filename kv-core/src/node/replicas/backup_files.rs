@@ -29,7 +29,7 @@ type BackupKey = (ShardId, CutId);
 /// The checkpoints that a node keeps for backups.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
-    kept: BTreeMap<BackupKey, RetainedCheckpoint>,
+    retained: BTreeMap<BackupKey, RetainedCheckpoint>,
     /// Those that the checkpoint thread keeps, by their numbers there.
     streams: BTreeMap<u64, BackupKey>,
     /// The number of all their reads that wait for the disk.
@@ -92,7 +92,7 @@ impl BackupFiles {
             let what = "four other backups run, or have ended within a minute";
             return Err(Error::overloaded(what, RETRY_MUCH_LATER_MS));
         }
-        let kept = self.kept.entry(name).or_insert_with(|| RetainedCheckpoint {
+        let kept = self.retained.entry(name).or_insert_with(|| RetainedCheckpoint {
             index,
             since: cx.steady,
             ..RetainedCheckpoint::default()
@@ -123,7 +123,7 @@ impl BackupFiles {
         if self.reads >= READS_MAX {
             return Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS));
         }
-        let kept = self.kept.get_mut(&name).ok_or_else(files_gone_error)?;
+        let kept = self.retained.get_mut(&name).ok_or_else(files_gone_error)?;
         let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(files_gone_error)?;
         // The checkpoint thread would take a read that the system refuses for damage.
         if offer.files.get(file as usize).is_none_or(|file| offset >= file.bytes) {
@@ -144,7 +144,7 @@ impl BackupFiles {
         if is_paused {
             replicas.work_on(shard, cx, |replica, cx| replica.renew_pause(id, cx.steady));
         }
-        match self.kept.get_mut(&(shard, id)) {
+        match self.retained.get_mut(&(shard, id)) {
             Some(kept) => kept.renew(cx.steady),
             None if is_paused => {}
             None => return Err(files_gone_error()),
@@ -154,7 +154,7 @@ impl BackupFiles {
 
     /// After a tick: answers the requests that have waited long, and lets the checkpoints go whose time is over.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
-        for name in self.kept.keys().copied().collect::<Vec<_>>() {
+        for name in self.retained.keys().copied().collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);
         }
     }
@@ -168,7 +168,7 @@ impl BackupFiles {
 
     fn advance_one(&mut self, name: BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let (shard, id) = name;
-        let Some(kept) = self.kept.get_mut(&name) else { return };
+        let Some(kept) = self.retained.get_mut(&name) else { return };
 
         // Until the checkpoint thread keeps the files, the wait goes on only while the mark's checkpoint can still be
         // confirmed here.
@@ -201,7 +201,7 @@ impl BackupFiles {
         cx: &mut Context<'_>,
     ) -> Option<CheckpointEvent> {
         let Some(&name) = self.streams.get(&stream) else { return Some(event) };
-        let kept = self.kept.get_mut(&name).expect("a stream goes with its checkpoint");
+        let kept = self.retained.get_mut(&name).expect("a stream goes with its checkpoint");
         match event {
             CheckpointEvent::Offered { manifest, .. } if manifest.index == kept.index => {
                 let data_bytes = replicas.get(name.0).map_or(0, |replica| replica.size().bytes);
@@ -220,7 +220,7 @@ impl BackupFiles {
     }
 
     fn release(&mut self, name: BackupKey, cx: &mut Context<'_>) {
-        let Some(kept) = self.kept.remove(&name) else { return };
+        let Some(kept) = self.retained.remove(&name) else { return };
         if let Some(stream) = kept.stream {
             self.streams.remove(&stream);
             cx.start_job(CheckpointJob::Release { stream });
@@ -233,7 +233,7 @@ impl BackupFiles {
     }
 
     fn of_shard(&self, shard: ShardId) -> impl Iterator<Item = BackupKey> {
-        self.kept.range((shard, CutId(0))..=(shard, CutId(u64::MAX))).map(|(name, _)| *name)
+        self.retained.range((shard, CutId(0))..=(shard, CutId(u64::MAX))).map(|(name, _)| *name)
     }
 }
 

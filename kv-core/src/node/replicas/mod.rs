@@ -40,7 +40,7 @@ use crate::{
 pub(super) struct Replicas {
     slots: Slots,
     /// Bytes of all memtables: every change of a replica adds to them.
-    tables_bytes: usize,
+    memtable_bytes: usize,
     /// Replicas that this turn has touched. They are in no order, and some are there more than once, until the passes.
     touched: Vec<ShardId>,
     /// Replicas that have more to apply than the last turn did.
@@ -57,7 +57,7 @@ impl Replicas {
     pub(super) fn new(all: BTreeMap<ShardId, Replica>, durability: Durability, seed: u64) -> Self {
         Self {
             slots: Slots::new(all),
-            tables_bytes: 0,
+            memtable_bytes: 0,
             touched: Default::default(),
             unfinished: Default::default(),
             changed: Default::default(),
@@ -135,7 +135,7 @@ impl Replicas {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Replica, &mut Context<'_>) -> R,
     ) -> Option<R> {
-        self.slots.slot(shard)?.run_catching_panics(&mut self.tables_bytes, cx, work)
+        self.slots.slot(shard)?.run_catching_panics(&mut self.memtable_bytes, cx, work)
     }
 
     /// Gives a request to a replica that is here.
@@ -186,7 +186,7 @@ impl Replicas {
     /// Has a replica answer all that waits for it, and drops it.
     pub(super) fn remove(&mut self, shard: ShardId, cx: &mut Context<'_>) {
         self.run(shard, cx, |replica, cx| replica.retire(cx));
-        self.tables_bytes -= self.slots.remove(shard).map_or(0, |replica| replica.table_bytes());
+        self.memtable_bytes -= self.slots.remove(shard).map_or(0, |replica| replica.table_bytes());
         self.touched.retain(|touched| *touched != shard);
         self.unfinished.retain(|unfinished| *unfinished != shard);
     }
@@ -195,17 +195,17 @@ impl Replicas {
     pub(super) fn begin_turn(&mut self) -> usize {
         debug_assert_eq!(
             self.iter().map(Replica::table_bytes).sum::<usize>(),
-            self.tables_bytes,
+            self.memtable_bytes,
             "every change of a replica adds up its memtables"
         );
         self.changed.clear();
         self.touched.append(&mut self.unfinished);
-        self.tables_bytes
+        self.memtable_bytes
     }
 
     /// The bytes of all memtables.
-    pub(super) fn tables_bytes(&self) -> usize {
-        self.tables_bytes
+    pub(super) fn memtable_bytes(&self) -> usize {
+        self.memtable_bytes
     }
 
     /// Injects a fault into a replica's state. The memtable grows if a pin has sealed the damaged record.
@@ -215,7 +215,7 @@ impl Replicas {
         let is_damaged = replica.corrupt_state(random);
         let bytes_after = replica.table_bytes();
 
-        self.tables_bytes = self.tables_bytes + bytes_after - bytes_before;
+        self.memtable_bytes = self.memtable_bytes + bytes_after - bytes_before;
         is_damaged
     }
 

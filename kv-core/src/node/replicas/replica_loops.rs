@@ -36,7 +36,7 @@ impl Replicas {
                 sessions_bytes += slot.replica.state().map_or(0, ShardState::sessions_bytes);
             }
 
-            let needs_pass = slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| {
+            let needs_pass = slot.run_catching_panics(&mut self.memtable_bytes, cx, |replica, cx| {
                 replica.tick(cx);
                 replica.needs_pass(cx)
             });
@@ -54,11 +54,11 @@ impl Replicas {
     #[inline]
     pub(crate) fn handle_quiescent_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
         let Some(quiescence) = self.slots.quiescence(shard) else { return false };
-        let is_heard = quiescence.heartbeats.receive(from, message);
-        if is_heard && quiescence.heartbeats.has_unsent() {
+        let is_handled = quiescence.heartbeats.receive(from, message);
+        if is_handled && quiescence.heartbeats.has_unsent() {
             self.touched.push(shard);
         }
-        is_heard
+        is_handled
     }
 
     /// Gives a replica a message of raft's.
@@ -159,7 +159,7 @@ impl Replicas {
         sort_and_dedup(&mut self.touched);
         for shard in &self.touched {
             if let Some(slot) = self.slots.slot(*shard) {
-                slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(cx));
+                slot.run_catching_panics(&mut self.memtable_bytes, cx, |replica, cx| replica.checkpoint_if_due(cx));
             }
         }
     }
@@ -181,7 +181,7 @@ impl Replicas {
             self.touched.push(shard);
 
             let slot = Slot { shard, quiescence: &mut *quiescence, replica: &mut *replica };
-            let next = slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| {
+            let next = slot.run_catching_panics(&mut self.memtable_bytes, cx, |replica, cx| {
                 replica.tick_checkpoints(cx);
                 replica.quiesce(cx)
             });

@@ -35,14 +35,14 @@ use crate::{
 /// A further one is refused, and raft asks again.
 const STREAMS_MAX: usize = 2;
 /// Ticks without a request of the receiver's after which a stream is given up.
-const QUIET_TICKS_MAX: u64 = 400;
+const IDLE_TICKS_MAX: u64 = 400;
 
 /// The streams out of this node, by their numbers.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
     streams: BTreeMap<u64, Stream>,
     /// Bytes that were sent to new replicas and that no tick has paid for yet.
-    owed_bytes: u64,
+    rate_debt_bytes: u64,
     /// Bytes that this tick allows beyond the rate.
     credit_bytes: u64,
     large_move: LargeMoveSlot,
@@ -52,8 +52,8 @@ pub(crate) struct SnapshotSender {
 struct Stream {
     shard: ShardId,
     to: NodeId,
-    demand: StreamReason,
-    quiet_ticks: u64,
+    reason: StreamReason,
+    idle_ticks: u64,
     ticks: u64,
     window: PieceWindow,
     is_reading: bool,
@@ -155,7 +155,7 @@ impl SnapshotSender {
         &mut self,
         shard: ShardId,
         to: NodeId,
-        demand: StreamReason,
+        reason: StreamReason,
         replicas: &Replicas,
         cx: &mut Context<'_>,
     ) -> bool {
@@ -179,8 +179,8 @@ impl SnapshotSender {
         let stream = Stream {
             shard,
             to,
-            demand,
-            quiet_ticks: 0,
+            reason,
+            idle_ticks: 0,
             ticks: 0,
             is_reading: false,
             window: PieceWindow::default(),
@@ -226,7 +226,7 @@ impl SnapshotSender {
 
         let shard = stream.shard;
         let configuration = header.configurations.iter().rev().find(|(from, _)| *from <= header.index);
-        let message = match &mut stream.demand {
+        let message = match &mut stream.reason {
             StreamReason::State(useful) if useful.contains(&manifest.index) => None,
             StreamReason::State(_) => return self.end(number, StreamOutcome::Aborted, replicas, cx),
             StreamReason::Snapshot { message, .. } => {
@@ -262,7 +262,7 @@ impl SnapshotSender {
         outputs: &mut Vec<Output>,
     ) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
-        stream.quiet_ticks = 0;
+        stream.idle_ticks = 0;
         self.large_move.record_request(stream.shard, from);
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
@@ -280,8 +280,8 @@ impl SnapshotSender {
         let Some((file, offset)) = stream.window.next() else { return };
 
         // A rate of 0 means no limit. Otherwise the piece waits until ticks have paid for the bytes that were sent.
-        let owed_bytes = self.owed_bytes.saturating_sub(self.credit_bytes);
-        if stream.is_new && (1..=owed_bytes).contains(&settings.move_bytes_per_tick()) {
+        let rate_debt_bytes = self.rate_debt_bytes.saturating_sub(self.credit_bytes);
+        if stream.is_new && (1..=rate_debt_bytes).contains(&settings.move_bytes_per_tick()) {
             point!(PieceWaitedForTheRate);
         } else {
             stream.is_reading = true;
@@ -302,7 +302,7 @@ impl SnapshotSender {
         stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
 
         if stream.is_new {
-            self.owed_bytes += cx.paced_bytes(stream.shard, bytes.len() as u64);
+            self.rate_debt_bytes += cx.paced_bytes(stream.shard, bytes.len() as u64);
         }
         let message = PeerMessage::SnapshotChunk { shard: stream.shard, stream: number, file, offset, bytes };
         cx.send(stream.to, message);
@@ -325,7 +325,7 @@ impl SnapshotSender {
     /// Ends a stream, and tells raft.
     fn end(&mut self, number: u64, ending: StreamOutcome, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let Some(stream) = self.close(number, replicas, cx) else { return };
-        if let StreamReason::Snapshot { replica, .. } = stream.demand {
+        if let StreamReason::Snapshot { replica, .. } = stream.reason {
             replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == StreamOutcome::Complete));
         }
     }
@@ -343,7 +343,7 @@ impl SnapshotSender {
     /// Removes a stream. The files that it has sent are pinned before its offer lets go of them.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
-        if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.demand, stream.sent_index) {
+        if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {
             replicas.work_on(stream.shard, cx, |own, cx| own.retain_files_for(*replica, index, cx));
         }
         cx.outputs.push(job(CheckpointJob::Release { stream: number }));
@@ -360,13 +360,13 @@ impl SnapshotSender {
         let mut over = Vec::new();
         for (number, stream) in &mut self.streams {
             stream.ticks += 1;
-            stream.quiet_ticks += 1;
+            stream.idle_ticks += 1;
             let is_too_slow = stream.ticks > cx.settings.stream_ticks(stream.is_verifying);
             let is_deposed =
-                matches!(stream.demand, StreamReason::Snapshot { .. }) && replicas.leading(stream.shard).is_none();
+                matches!(stream.reason, StreamReason::Snapshot { .. }) && replicas.leading(stream.shard).is_none();
             point!(StreamOfTheDeposed if is_deposed);
-            point!(StreamReceiverIdle if stream.quiet_ticks > QUIET_TICKS_MAX);
-            if stream.quiet_ticks > QUIET_TICKS_MAX || is_too_slow || is_deposed {
+            point!(StreamReceiverIdle if stream.idle_ticks > IDLE_TICKS_MAX);
+            if stream.idle_ticks > IDLE_TICKS_MAX || is_too_slow || is_deposed {
                 over.push(*number);
             }
         }
@@ -379,7 +379,7 @@ impl SnapshotSender {
         // Bytes that went without a limit must not count against one that is set later.
         let rate = cx.settings.move_bytes_per_tick();
         let paid = rate.saturating_add(std::mem::take(&mut self.credit_bytes));
-        self.owed_bytes = if rate == 0 { 0 } else { self.owed_bytes.saturating_sub(paid) };
+        self.rate_debt_bytes = if rate == 0 { 0 } else { self.rate_debt_bytes.saturating_sub(paid) };
 
         for stream in self.streams.values_mut().filter(|stream| stream.is_new && !stream.is_verifying) {
             let credit = stream.credit.tick(appended_bytes(stream.shard, replicas));

@@ -43,12 +43,12 @@ pub(super) struct CutScheduler {
     /// No attempt begins before this time.
     next_at: Time,
     /// No attempt for readers begins before this time, since a node rests.
-    rested_at: Time,
+    cooldown_until: Time,
     /// The number of times that recent lapses double the hold.
     doublings: u32,
     /// After a node had no room for several ranges together: the only range that the next attempt is for. So a large
     /// range keeps no small one from opening.
-    only: Option<KeyRange>,
+    exclusive_range: Option<KeyRange>,
 }
 
 /// The `Hold` of a backup's client.
@@ -93,17 +93,18 @@ impl CutScheduler {
         self.running_backup = self.waiting_backup.take();
         let limit = match &self.running_backup {
             Some(backup) => HoldLimit::AtLeast(backup.hold_micros),
-            None if self.waiting.is_empty() || now < self.rested_at => return,
+            None if self.waiting.is_empty() || now < self.cooldown_until => return,
             None => HoldLimit::Doubled(self.doublings),
         };
         self.next_at = now.plus_micros(INTERVAL_MICROS);
-        self.only.take_if(|only| self.waiting.iter().all(|caller| caller.range != *only));
+        self.exclusive_range.take_if(|only| self.waiting.iter().all(|caller| caller.range != *only));
         self.attempt = Some(Attempt::begin(self.purpose(), keys_of(self.served()), limit, scope));
     }
 
     /// The readers that the attempt is for.
     fn served(&self) -> impl Iterator<Item = &Caller> {
-        self.callers().filter(|caller| self.running_backup.is_none() && is_served(caller, self.only.as_ref()))
+        self.callers()
+            .filter(|caller| self.running_backup.is_none() && is_served(caller, self.exclusive_range.as_ref()))
     }
 
     fn purpose(&self) -> CutPurpose {
@@ -135,8 +136,10 @@ impl CutScheduler {
         match attempt.stage {
             Stage::Ready => {
                 if self.running_backup.is_none() {
-                    self.sharing =
-                        self.waiting.extract_if(.., |caller| is_served(caller, self.only.as_ref())).collect();
+                    self.sharing = self
+                        .waiting
+                        .extract_if(.., |caller| is_served(caller, self.exclusive_range.as_ref()))
+                        .collect();
                 }
                 attempt.hold(self.purpose(), keys_of(self.served()), scope);
             }
@@ -155,7 +158,7 @@ impl CutScheduler {
             Stage::Settle => {
                 point!(CutShared if self.sharing.len() > 1);
                 self.doublings = self.doublings.saturating_sub(1);
-                self.only = None;
+                self.exclusive_range = None;
                 return tables.open(attempt.name, attempt.parts(), std::mem::take(&mut self.sharing), scope);
             }
         }
@@ -179,14 +182,14 @@ impl CutScheduler {
 
         match refusal {
             CutRefusal::Lapsed => self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX),
-            CutRefusal::Cooldown(micros) => self.rested_at = now.plus_micros(micros.min(QUIET_MICROS)),
+            CutRefusal::Cooldown(micros) => self.cooldown_until = now.plus_micros(micros.min(QUIET_MICROS)),
             _ => {}
         }
 
         // A node has judged its room only for the users and keys that it was told of. It may have room for others.
         let named_at = self.sharing.iter().map(|caller| caller.since).max().unwrap_or(attempt.began);
         self.waiting.append(&mut self.sharing);
-        let only = self.only.take();
+        let only = self.exclusive_range.take();
         let is_judged = |caller: &Caller| caller.since <= named_at && is_served(caller, only.as_ref());
         let judged: Vec<_> = self.waiting.iter().filter(|caller| is_judged(caller)).collect();
         let is_one_range = judged.windows(2).all(|pair| pair[0].range == pair[1].range);
@@ -196,7 +199,8 @@ impl CutScheduler {
             scope.refuse(caller.request, refusal);
         }
         if refusal == CutRefusal::NoCapacity {
-            self.only = self.waiting.iter().min_by_key(|caller| caller.since).map(|caller| caller.range.clone());
+            self.exclusive_range =
+                self.waiting.iter().min_by_key(|caller| caller.since).map(|caller| caller.range.clone());
         }
     }
 

@@ -1,12 +1,12 @@
 //! Takes the leaders of a node through the steps of one cut at a time.
 //!
-//! Invariant: after a hold for readers, even a failed one, the node grants none for [`REST_FACTOR`] times as long.
+//! Invariant: after a hold for readers, even a failed one, the node grants none for [`COOLDOWN_FACTOR`] times as long.
 //! The node sees to that itself, whatever coordinators ask.
 
 use super::{
     attempt::{PIN_TIMEOUT_FACTOR, READER_HOLD_MICROS_MAX},
     pins::{PinRequest, Pins},
-    scope::{REST_FACTOR, SnapshotScope},
+    scope::{COOLDOWN_FACTOR, SnapshotScope},
 };
 use crate::{
     model::{
@@ -27,7 +27,7 @@ pub(super) struct Holds {
     /// The last cut that has sent `Hold`. A repetition of that message is ignored.
     last: Option<CutName>,
     /// The end of the rest.
-    rested_at: Time,
+    cooldown_until: Time,
 }
 
 struct Hold {
@@ -91,9 +91,9 @@ impl Holds {
 
     fn check_cooldown(&self, now: Time) -> Result<(), CutRefusal> {
         let is_holding = self.current.as_ref().is_some_and(|hold| matches!(hold.stage, Stage::Holding(_)));
-        if is_holding || now < self.rested_at {
+        if is_holding || now < self.cooldown_until {
             point!(CutWaitedForARest);
-            return Err(CutRefusal::Cooldown(self.rested_at.micros_since(now)));
+            return Err(CutRefusal::Cooldown(self.cooldown_until.micros_since(now)));
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Holds {
         let is_for_backup = hold.purpose.backup().is_some();
         scope.cx.notice(Notice::WritesHeld { micros, is_for_backup });
         if !is_for_backup {
-            self.rested_at = self.rested_at.max(now.plus_micros(REST_FACTOR * micros));
+            self.cooldown_until = self.cooldown_until.max(now.plus_micros(COOLDOWN_FACTOR * micros));
         }
 
         hold.stage = Stage::Expired;
@@ -189,7 +189,7 @@ impl Holds {
         if let CutPurpose::Snapshots(users) = &hold.purpose {
             let copy_micros =
                 pins.admit(hold.cut, PinRequest { users, keys: &hold.keys, shards: &hold.shards }, scope)?;
-            self.rested_at = self.rested_at.max(scope.time()).plus_micros(REST_FACTOR * copy_micros);
+            self.cooldown_until = self.cooldown_until.max(scope.time()).plus_micros(COOLDOWN_FACTOR * copy_micros);
         }
         for shard in &hold.shards {
             let released = scope.replicas.work_on(*shard, &mut scope.cx, |replica, cx| replica.release_hold(cx));

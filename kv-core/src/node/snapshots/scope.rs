@@ -22,7 +22,7 @@ use crate::{
 /// A coordinator begins at most one cut in so many microseconds, and a replica makes at most one pin without a cut.
 pub(super) const INTERVAL_MICROS: u64 = 100_000;
 /// After it has held up writers, a node rests so many times as long. That leaves readers 5 % of the time.
-pub(super) const REST_FACTOR: u64 = 19;
+pub(super) const COOLDOWN_FACTOR: u64 = 19;
 
 /// The messages of a node to itself. A turn takes them before its pass over the replicas.
 pub(crate) type Loopback = VecDeque<CutMessage>;

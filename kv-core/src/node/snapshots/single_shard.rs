@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{
     pins::{PinRequest, Pins},
-    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, SnapshotScope, distinct, keys_of},
+    scope::{COOLDOWN_FACTOR, Caller, INTERVAL_MICROS, SnapshotScope, distinct, keys_of},
     tables::SnapshotRegistry,
 };
 use crate::{
@@ -29,7 +29,7 @@ pub(super) struct SingleShardOpener {
     /// The shards that were pinned lately, each with the time from which it may be pinned again.
     next_at: BTreeMap<ShardId, Time>,
     /// No shard is pinned before this time, so that the copies leave the node to writers.
-    rested_at: Time,
+    cooldown_until: Time,
 }
 
 struct PendingOpen {
@@ -60,7 +60,7 @@ impl SingleShardOpener {
     pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         self.next_at.retain(|_, next_at| now < *next_at);
-        if now < self.rested_at {
+        if now < self.cooldown_until {
             return;
         }
 
@@ -79,7 +79,7 @@ impl SingleShardOpener {
 
         // Small pins go together, or each would wait for another turn.
         for (shard, group) in ready {
-            if self.rested_at < now.plus_micros(INTERVAL_MICROS) {
+            if self.cooldown_until < now.plus_micros(INTERVAL_MICROS) {
                 self.pin(shard, group.into_iter().map(|waiting| waiting.caller).collect(), pins, tables, scope);
             } else {
                 self.waiting.extend(group);
@@ -103,7 +103,7 @@ impl SingleShardOpener {
         let users = distinct(callers.iter().map(|caller| caller.user));
         let demand = PinRequest { users: &users, keys: &keys_of(callers.iter()), shards: &[shard] };
         let pinned = pins.admit(cut, demand, scope).and_then(|copy_micros| {
-            self.rested_at = self.rested_at.max(now).plus_micros(REST_FACTOR * copy_micros);
+            self.cooldown_until = self.cooldown_until.max(now).plus_micros(COOLDOWN_FACTOR * copy_micros);
             scope
                 .replicas
                 .work_on(shard, &mut scope.cx, |replica, cx| replica.pin(cx))
@@ -115,7 +115,7 @@ impl SingleShardOpener {
             Ok((origin, mut pin)) => {
                 point!(PinnedWithoutACut);
                 let part = SnapshotPart { shard, node: scope.cx.node, arc: pin.arc, index: pin.index };
-                pin.listed = Vec::new();
+                pin.commit_list = Vec::new();
                 pins.add(cut, shard, origin, pin, scope);
                 pins.open_unsettled(cut);
                 tables.open(cut, vec![part], callers, scope);

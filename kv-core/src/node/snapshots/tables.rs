@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// The pins of a cut are renewed after so many microseconds.
-const KEEP_MICROS: u64 = 3_000_000;
+const RENEW_INTERVAL_MICROS: u64 = 3_000_000;
 /// A snapshot that gives way counts as abandoned after so many microseconds, if its reader has never come back.
 const ABANDONED_MICROS: u64 = 1_000_000;
 /// The same since the last renewal, if its reader has.
@@ -38,7 +38,7 @@ struct OpenCut {
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
     /// The time of the last `Renew`.
-    asked: Time,
+    last_keep_sent: Time,
     /// The time at which each node has last confirmed its pins.
     confirmed: BTreeMap<NodeId, Time>,
 }
@@ -48,13 +48,13 @@ struct OpenSnapshot {
     user: UserId,
     renewed: Time,
     /// The time from which it has given way, if it does.
-    gives_way: Option<Time>,
+    evictable_since: Option<Time>,
 }
 
 impl OpenSnapshot {
     /// If it is abandoned: whether its reader has ever come back, and its last use. The least of these ends first.
     fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
-        let has_come_back = self.renewed > self.gives_way?;
+        let has_come_back = self.renewed > self.evictable_since?;
         let micros_min = if has_come_back { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
         (now.micros_since(self.renewed) >= micros_min).then_some((has_come_back, self.renewed))
     }
@@ -74,11 +74,11 @@ impl SnapshotRegistry {
         for Caller { request, range, user, .. } in callers {
             let id = SnapshotId { cut, number: scope.random() };
             scope.answer(request, table(id, &range, &parts));
-            snapshots.insert(id.number, OpenSnapshot { range, user, renewed: now, gives_way: None });
+            snapshots.insert(id.number, OpenSnapshot { range, user, renewed: now, evictable_since: None });
         }
 
         let confirmed = parts.iter().map(|part| (part.node, now)).collect();
-        self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, asked: now, confirmed });
+        self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, last_keep_sent: now, confirmed });
         // All callers may have timed out.
         self.end_pins_if_unused(cut, Loss::Closed, scope);
     }
@@ -113,7 +113,7 @@ impl SnapshotRegistry {
     ) -> Result<SnapshotAnswer, Error> {
         self.check_owner(id, user)?;
         if let Some(snapshot) = self.cuts.get_mut(&id.cut).and_then(|cut| cut.snapshots.get_mut(&id.number)) {
-            snapshot.gives_way.get_or_insert(now);
+            snapshot.evictable_since.get_or_insert(now);
         }
         Ok(self.renew(id, now))
     }
@@ -218,8 +218,8 @@ impl SnapshotRegistry {
                 self.end_cut(name, Loss::Age, scope);
             } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= CONTACT_TIMEOUT_MICROS) {
                 self.end_cut(name, Loss::Silence, scope);
-            } else if now.micros_since(cut.asked) >= KEEP_MICROS {
-                cut.asked = now;
+            } else if now.micros_since(cut.last_keep_sent) >= RENEW_INTERVAL_MICROS {
+                cut.last_keep_sent = now;
                 let users = distinct(cut.snapshots.values().map(|snapshot| snapshot.user));
                 cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::Renew(users.clone())));
             }

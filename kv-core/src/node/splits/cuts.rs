@@ -17,7 +17,7 @@ pub(super) const RETRY_TICKS: u64 = 10;
 /// Most checkpoints that a leader has made so that little is left to copy after the cut.
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
 /// Little is left if the memtable has at most one part in so many of its bound.
-const SMALL_MEMTABLE_PARTS: usize = 32;
+const SMALL_MEMTABLE_DIVISOR: usize = 32;
 /// And at most so many bytes, so that more memory does not make callers wait longer.
 const SMALL_MEMTABLE_BYTES_MAX: usize = 512 * 1024;
 
@@ -50,7 +50,7 @@ impl Cuts {
             if is_copying || replica.is_checkpointing() {
                 return;
             }
-            let small_bytes = (settings.active_bytes_max / SMALL_MEMTABLE_PARTS).min(SMALL_MEMTABLE_BYTES_MAX);
+            let small_bytes = (settings.active_bytes_max / SMALL_MEMTABLE_DIVISOR).min(SMALL_MEMTABLE_BYTES_MAX);
             if replica.table_bytes() > small_bytes && cut.checkpoints < CHECKPOINTS_BEFORE_CUT_MAX {
                 cut.checkpoints += 1;
                 replica.request_checkpoint();

@@ -96,7 +96,7 @@ pub(super) struct TestHooks {
     delays: Option<Filter>,
     pub(super) delayed: Vec<(NodeId, Input)>,
     /// A node that is never told to campaign, and when it should have been.
-    pub(super) deaf: Option<NodeId>,
+    pub(super) ignores_timeout_now: Option<NodeId>,
     pub(super) told_to_campaign: Vec<Time>,
     /// Reports on marks that were made up.
     pub(super) next_told: u64,
@@ -121,7 +121,7 @@ impl Hooks for TestHooks {
         if [from, to].map(Some).contains(&self.silent) || [[from, to], [to, from]].map(Some).contains(&self.cut) {
             return;
         }
-        if Some(to) == self.deaf && tells_to_campaign(&message) {
+        if Some(to) == self.ignores_timeout_now && tells_to_campaign(&message) {
             self.told_to_campaign.push(now);
         } else if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) {
             self.delayed.push((to, Input::Peer { from, message }));

@@ -6,7 +6,7 @@
 use super::*;
 use crate::{
     model::error::Outcome,
-    turn::message::{MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage},
+    turn::message::{MarkDigest, MarkReport, PeerMessage, REPORTED_MARKS_MAX},
 };
 
 const OTHER: Digest = Digest(77);
@@ -150,7 +150,7 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
     let (mut cluster, shard, leader) = marked();
     let [one, _] = others(leader);
     let mark = |index: u64| MarkDigest { index: LogIndex(index), digest: OTHER };
-    let too_many = (1..=MARKS_TOLD_MAX as u64 + 1).map(mark).collect();
+    let too_many = (1..=REPORTED_MARKS_MAX as u64 + 1).map(mark).collect();
     for checkpoints in [vec![mark(7), mark(7)], vec![mark(8), mark(7)], too_many] {
         report_checkpoints(&mut cluster, leader, one, shard, checkpoints);
         cluster.settle();

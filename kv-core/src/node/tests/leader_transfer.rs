@@ -14,7 +14,7 @@ fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_whil
     assert_eq!(cluster.leader(shard), other);
 
     // It answers and has everything, and can't win.
-    cluster.hooks.deaf = Some(preferred);
+    cluster.hooks.ignores_timeout_now = Some(preferred);
     let begun = cluster.now;
     cluster.run_ticks(250);
     let ticks = |time: &Time| time.micros_since(begun) / 50_000;

@@ -109,7 +109,7 @@ fn a_leader_transfer_waits_for_no_promise() {
 fn an_aborted_leader_transfer_leaves_the_term_without_leases() {
     let mut leased = LeaseFixture::start();
     let to = leased.follower();
-    leased.cluster.hooks.deaf = Some(to);
+    leased.cluster.hooks.ignores_timeout_now = Some(to);
     leased.cluster.ask(leased.leader, leased.shard, Operation::TransferLeader { to });
     leased.cluster.run_ticks(30);
     assert_eq!(leased.cluster.leader(leased.shard), leased.leader);

@@ -52,7 +52,7 @@ fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, (index, term): (LogIndex
         reject_hint: LogIndex(0),
         context: Bytes::new(),
         priority: 0,
-        follows_long_append: false,
+        follows_large_append: false,
     };
     let files = vec![FileDescription { name: "base-1".to_owned(), bytes: 100, hash: 1 }];
     let manifest = Manifest { files, index, term, digest: Digest(0) };
@@ -141,7 +141,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     assert!(after.commit >= index, "{after:?}");
 
     let replica = after.replica;
-    let staged = CheckpointEvent::Staged { replica, staging, lacking: Vec::new() };
+    let staged = CheckpointEvent::Staged { replica, staging, missing: Vec::new() };
     let outputs = take(&mut cluster, follower, Input::Checkpoint(Box::new(staged)));
     assert!(
         outputs

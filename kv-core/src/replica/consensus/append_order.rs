@@ -50,7 +50,7 @@ impl Consensus {
         if let Some(follower) = self.bulk_followers.iter_mut().find(|follower| follower.replica == message.to) {
             sent = sent.max(follower.sent);
             follower.sent = sent;
-            message.follows_long_append = true;
+            message.follows_large_append = true;
         }
 
         if message.payload_bytes() > MAIN_LANE_BYTES_MAX {

@@ -48,7 +48,7 @@ const VOTE_TICKS: usize = 2;
 pub(super) struct Campaigns {
     /// For how many ticks more the preferred leader campaigns again and again.
     eager_ticks: u64,
-    hurry: Option<FastElection>,
+    fast_election: Option<FastElection>,
 }
 
 /// The campaign of a follower that has lost its leader.
@@ -66,7 +66,7 @@ struct FastElection {
 impl Campaigns {
     /// Whether a tick would begin no campaign.
     pub(super) fn is_quiescent(&self) -> bool {
-        self.eager_ticks == 0 && self.hurry.is_none()
+        self.eager_ticks == 0 && self.fast_election.is_none()
     }
 }
 
@@ -147,31 +147,37 @@ impl Consensus {
             point!(LeaderLost);
             let ticks_left = cx.settings.election_ticks;
             let is_slow = cx.pressure.is_slow();
-            self.campaigns.hurry = Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
+            self.campaigns.fast_election =
+                Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
             self.campaign_fast_unless_slow(cx.steady);
         }
     }
 
     /// The hurry, unless it has ended because there is a leader or a new term.
     fn active_fast_election(&self) -> Option<FastElection> {
-        self.campaigns.hurry.filter(|hurry| hurry.term == self.term() && self.raft.raft.leader_id == 0)
+        self.campaigns
+            .fast_election
+            .filter(|fast_election| fast_election.term == self.term() && self.raft.raft.leader_id == 0)
     }
 
     /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
     pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
-        let hurry = self.active_fast_election().filter(|hurry| hurry.ticks_left > 0);
-        self.campaigns.hurry = hurry.map(|hurry| FastElection { ticks_left: hurry.ticks_left - 1, ..hurry });
+        let fast_election = self.active_fast_election().filter(|fast_election| fast_election.ticks_left > 0);
+        self.campaigns.fast_election = fast_election
+            .map(|fast_election| FastElection { ticks_left: fast_election.ticks_left - 1, ..fast_election });
         self.campaign_fast_unless_slow(cx.steady);
     }
 
     fn campaign_fast_unless_slow(&mut self, steady: Time) {
-        if self.active_fast_election().is_some_and(|hurry| !hurry.is_slow) {
+        if self.active_fast_election().is_some_and(|fast_election| !fast_election.is_slow) {
             self.campaign_fast(steady);
         }
     }
 
     fn campaign_fast(&mut self, steady: Time) {
-        if self.active_fast_election().is_some_and(|hurry| !hurry.has_yielded) && self.may_campaign_early(steady) {
+        if self.active_fast_election().is_some_and(|fast_election| !fast_election.has_yielded)
+            && self.may_campaign_early(steady)
+        {
             let _ = self.raft.campaign();
         }
     }
@@ -186,7 +192,7 @@ impl Consensus {
         // The longer log ranks higher, because a voter refuses a candidate whose log is behind its own.
         let sender_rank = self.rank(request.log_term, request.index, request.from);
         let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
-        let Some(hurry) = self.active_fast_election() else {
+        let Some(fast_election) = self.active_fast_election() else {
             // Two followers of a frozen leader can time out together, just before their nodes lose it. Outside a
             // hurry no request is ignored, since a replica that can't win might block the others for ever.
             if sender_rank > (last_term, last_index, hash) {
@@ -196,18 +202,18 @@ impl Consensus {
         };
 
         // A slow replica whose timeout has made it ask for pre-votes is ranked by its hash, like any other.
-        let stands_back = hurry.is_slow && self.role() != StateRole::PreCandidate;
-        let own_rank = (last_term, last_index, if stands_back { 0 } else { hash });
+        let defers = fast_election.is_slow && self.role() != StateRole::PreCandidate;
+        let own_rank = (last_term, last_index, if defers { 0 } else { hash });
         if sender_rank < own_rank {
             point!(LowerRankIgnored);
             // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
-            self.campaigns.hurry = Some(FastElection { is_slow: false, ..hurry });
+            self.campaigns.fast_election = Some(FastElection { is_slow: false, ..fast_election });
             self.campaign_fast(cx.steady);
             return false;
         }
 
         point!(YieldedToAHigherRank);
-        self.campaigns.hurry = Some(FastElection { has_yielded: true, ..hurry });
+        self.campaigns.fast_election = Some(FastElection { has_yielded: true, ..fast_election });
         self.end_pre_candidacy();
         true
     }

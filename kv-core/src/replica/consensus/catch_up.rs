@@ -20,11 +20,11 @@ pub(super) struct CatchUp {
     /// It began without a single entry.
     is_new: bool,
     /// It has applied all that was committed when it came back.
-    came_back: bool,
+    has_initially_caught_up: bool,
     /// The highest commit index that came with entries.
-    told: LogIndex,
+    leader_commit: LogIndex,
     /// The commit index that the replica must apply to have caught up. A leader sent it before the last tick.
-    goal: LogIndex,
+    target_commit: LogIndex,
     /// Ticks since then.
     behind_ticks: u64,
 }
@@ -36,25 +36,25 @@ impl CatchUp {
 
     /// Whether the replica has applied all that was committed when it came back, and an election timeout ago.
     pub(super) fn has_caught_up(&self, election_ticks: u64) -> bool {
-        self.came_back && self.behind_ticks < election_ticks
+        self.has_initially_caught_up && self.behind_ticks < election_ticks
     }
 
     /// Notes the commit index that came with a leader's entries.
     pub(super) fn record_commit(&mut self, commit: LogIndex) {
-        self.told = self.told.max(commit);
+        self.leader_commit = self.leader_commit.max(commit);
     }
 
     /// Each tick. `is_current` says that a probe, or the replica's own leadership, has proven the state to be current.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
         // A new replica sends no probe. It has caught up once it has applied the commit index that came with its
         // entries.
-        let has_begun = self.is_new && self.told > LogIndex(0) && applied >= Some(self.told);
-        self.came_back |= is_current || has_begun;
+        let has_begun = self.is_new && self.leader_commit > LogIndex(0) && applied >= Some(self.leader_commit);
+        self.has_initially_caught_up |= is_current || has_begun;
 
         // The goal stays fixed until it is reached. Under steady writes the newest commit index is always a little
         // ahead, and a healthy follower would never reach it.
-        if applied >= Some(self.goal) {
-            self.goal = self.told;
+        if applied >= Some(self.target_commit) {
+            self.target_commit = self.leader_commit;
             self.behind_ticks = 0;
         } else {
             self.behind_ticks += 1;
@@ -63,11 +63,11 @@ impl CatchUp {
 
     /// Whether the replica must probe its leader, once it has a proven state.
     pub(super) fn needs_current_index(&self) -> bool {
-        !self.came_back && !self.is_new
+        !self.has_initially_caught_up && !self.is_new
     }
 
     /// Whether a tick has nothing to find out at this commit index.
     pub(super) fn is_quiescent(&self, commit: LogIndex) -> bool {
-        self.came_back && self.behind_ticks == 0 && self.told <= commit
+        self.has_initially_caught_up && self.behind_ticks == 0 && self.leader_commit <= commit
     }
 }

@@ -138,7 +138,7 @@ pub(super) fn message_from_raft(message: eraftpb::Message, checkpoint: Option<&B
         reject_hint: LogIndex(message.reject_hint),
         context: message.context,
         priority: message.priority,
-        follows_long_append: false,
+        follows_large_append: false,
     })
 }
 

@@ -7,10 +7,10 @@
 use raft::StateRole;
 
 /// raft's limits are fixed when it is made: the least is the election timeout, the most is this.
-pub(super) const ELECTION_TICKS_MOST: usize = 1_000_000;
+pub(super) const ELECTION_TICKS_MAX: usize = 1_000_000;
 
 /// A timeout that never passes: for a replica that must not campaign.
-const NEVER: usize = ELECTION_TICKS_MOST - 1;
+const NEVER: usize = ELECTION_TICKS_MAX - 1;
 
 /// Draws election timeouts from a seed.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(super) struct ElectionClock {
     random: u64,
     election_ticks: usize,
     seen: Option<(StateRole, u64)>,
-    drawn: usize,
+    randomized_ticks: usize,
 }
 
 /// How eager a replica is to lead.
@@ -36,7 +36,7 @@ pub(super) enum CampaignReadiness {
 impl ElectionClock {
     pub(super) fn new(seed: u64, election_ticks: u64) -> Self {
         let election_ticks = usize::try_from(election_ticks).unwrap_or(10).clamp(1, NEVER / 4);
-        Self { random: seed | 1, election_ticks, seen: None, drawn: election_ticks }
+        Self { random: seed | 1, election_ticks, seen: None, randomized_ticks: election_ticks }
     }
 
     /// Forgets the draw: the timeout has passed.
@@ -51,11 +51,11 @@ impl ElectionClock {
 
     /// The timeout that was drawn last, as it is for a replica that is ready to lead.
     pub(super) fn randomized_ticks(&self) -> u64 {
-        self.drawn as u64
+        self.randomized_ticks as u64
     }
 
     /// The timeout to set before the next tick.
-    pub(super) fn timeout(&mut self, role: StateRole, term: u64, eagerness: CampaignReadiness) -> usize {
+    pub(super) fn timeout(&mut self, role: StateRole, term: u64, readiness: CampaignReadiness) -> usize {
         if self.seen != Some((role, term)) {
             self.seen = Some((role, term));
             // xorshift64*: it only has to spread.
@@ -63,12 +63,12 @@ impl ElectionClock {
             self.random ^= self.random << 25;
             self.random ^= self.random >> 27;
             let high = self.random.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33;
-            self.drawn = self.election_ticks + usize::try_from(high).unwrap_or(0) % self.election_ticks;
+            self.randomized_ticks = self.election_ticks + usize::try_from(high).unwrap_or(0) % self.election_ticks;
         }
-        match eagerness {
-            CampaignReadiness::Ready => self.drawn,
+        match readiness {
+            CampaignReadiness::Ready => self.randomized_ticks,
             // [1, 2) becomes [2, 4).
-            CampaignReadiness::Unverified => self.drawn * 2,
+            CampaignReadiness::Unverified => self.randomized_ticks * 2,
             CampaignReadiness::Never => NEVER,
         }
     }

@@ -38,28 +38,28 @@ pub struct FollowerStatus {
 pub(super) struct Followers {
     /// Ticks that this replica has led.
     ticks: u64,
-    heard: BTreeMap<ReplicaId, u64>,
+    last_contact: BTreeMap<ReplicaId, u64>,
 }
 
 impl Followers {
     /// Whether nothing is known, as at a replica that does not lead.
     pub(super) fn is_empty(&self) -> bool {
-        self.ticks == 0 && self.heard.is_empty()
+        self.ticks == 0 && self.last_contact.is_empty()
     }
 
     /// A follower was heard so many ticks into those that [`Self::advance_ticks`] is about to count.
     pub(super) fn record_contact_at(&mut self, replica: ReplicaId, ticks: u64) {
-        self.heard.insert(replica, self.ticks + ticks);
+        self.last_contact.insert(replica, self.ticks + ticks);
     }
 
     /// Whether a replica was heard within so many ticks, since this one leads.
     pub(super) fn has_recent_contact(&self, replica: ReplicaId, ticks: u64) -> bool {
-        self.heard.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
+        self.last_contact.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
     }
 
     /// Forgets replicas that are not in the group any more.
     pub(super) fn remove_if(&mut self, is_gone: impl Fn(ReplicaId) -> bool) {
-        self.heard.retain(|replica, _| !is_gone(*replica));
+        self.last_contact.retain(|replica, _| !is_gone(*replica));
     }
 
     /// Counts ticks.

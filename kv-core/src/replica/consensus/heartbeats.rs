@@ -45,7 +45,7 @@ pub(crate) struct HeartbeatProxy {
     /// The replica is woken when so many of those have passed.
     elapsed_ticks_max: u64,
     /// Ticks since a leader's last heartbeat.
-    silent_ticks: u64,
+    since_heartbeat_ticks: u64,
     heartbeat_ticks: u64,
     /// Heartbeats, or answers, that are to leave at the end of this turn.
     unsent: usize,
@@ -57,7 +57,7 @@ struct HeartbeatPeer {
     node: NodeId,
     /// How many ticks the replica had missed when this one was last heard, and the commit index that it told; `None` if
     /// it has not been.
-    heard: Option<(u64, LogIndex)>,
+    last_contact: Option<(u64, LogIndex)>,
 }
 
 /// The work that a tick brings.
@@ -79,13 +79,13 @@ impl HeartbeatProxy {
         }
         self.ticks += 1;
         self.elapsed_ticks += 1;
-        self.silent_ticks += 1;
+        self.since_heartbeat_ticks += 1;
 
         // A follower sends nothing by itself. It only answers in `hear`.
-        if !self.leads || self.silent_ticks < self.heartbeat_ticks {
+        if !self.leads || self.since_heartbeat_ticks < self.heartbeat_ticks {
             return TickWork::None;
         }
-        self.silent_ticks = 0;
+        self.since_heartbeat_ticks = 0;
         self.unsent += 1;
         TickWork::SendHeartbeats
     }
@@ -110,8 +110,8 @@ impl HeartbeatProxy {
         // A leader notes the answer for `replay`: without it raft would find no majority, and step down. A follower
         // restarts its election timeout, and owes an answer.
         if self.leads {
-            let commit = other.heard.map_or(LogIndex(0), |(_, commit)| commit).max(heartbeat.commit);
-            other.heard = Some((self.ticks, commit));
+            let commit = other.last_contact.map_or(LogIndex(0), |(_, commit)| commit).max(heartbeat.commit);
+            other.last_contact = Some((self.ticks, commit));
         } else {
             self.elapsed_ticks = 0;
             self.unsent += 1;
@@ -182,7 +182,7 @@ impl HeartbeatProxy {
             ticks: 0,
             elapsed_ticks: raft.election_elapsed as u64,
             elapsed_ticks_max,
-            silent_ticks: raft.heartbeat_elapsed() as u64,
+            since_heartbeat_ticks: raft.heartbeat_elapsed() as u64,
             heartbeat_ticks: raft.heartbeat_timeout() as u64,
             unsent: 0,
         })
@@ -210,7 +210,7 @@ impl HeartbeatProxy {
             // raft must learn which followers have answered, or its next check of the majority would depose this
             // leader.
             for other in self.others.iter().flatten() {
-                if let Some((ticks, commit)) = other.heard {
+                if let Some((ticks, commit)) = other.last_contact {
                     consensus.followers.record_contact_at(other.replica, ticks);
                     let _ = consensus.raft.step(message_to_raft(&self.heartbeat_from(other, commit)));
                 }
@@ -259,7 +259,7 @@ fn heartbeat_peers(consensus: &Consensus, leads: bool) -> Option<[Option<Heartbe
     let mut others = [None; OTHERS_MAX];
     let other = |replica: u64| {
         let replica = ReplicaId(replica);
-        consensus.node_of(replica).map(|node| HeartbeatPeer { replica, node, heard: None })
+        consensus.node_of(replica).map(|node| HeartbeatPeer { replica, node, last_contact: None })
     };
     if leads {
         // In the order in which raft has its messages ready.

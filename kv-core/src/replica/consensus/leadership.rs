@@ -73,8 +73,8 @@ impl Consensus {
         // raft draws its own timeout at each change of role or term, from a generator that no seed controls. So ours is
         // set before every tick. A replica that could not serve gets a longer one, and lets the others campaign first.
         let can_serve = applied.is_some() && !cx.pressure.declines_leadership() && !cx.pressure.is_slow();
-        let eagerness = self.campaign_readiness(can_serve, cx.steady);
-        let timeout = self.election.timeout(role, term, eagerness);
+        let readiness = self.campaign_readiness(can_serve, cx.steady);
+        let timeout = self.election.timeout(role, term, readiness);
         self.raft.raft.set_randomized_election_timeout(timeout);
 
         self.followers.tick(self.leads());
@@ -90,7 +90,7 @@ impl Consensus {
         self.retry_eager_campaign(cx);
         self.tick_fast_election(cx);
         debug_assert!(
-            eagerness != CampaignReadiness::Never || role != StateRole::Follower || self.role() == role,
+            readiness != CampaignReadiness::Never || role != StateRole::Follower || self.role() == role,
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
         );
 

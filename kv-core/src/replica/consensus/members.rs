@@ -43,7 +43,7 @@ const STEP_TICKS: u64 = 2;
 const CAUGHT_UP_TICKS: u64 = 10;
 
 /// A leader that leaves the group waits at most so many ticks for new voters that lag.
-const PARTING_TICKS_MAX: u64 = 200;
+const LEAVE_WAIT_TICKS_MAX: u64 = 200;
 
 /// What a leader remembers between the steps of a plan.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ pub(super) struct PlanProgress {
     /// Commit indexes of this leader a while ago, the older one first. A replica that has the older one has caught up.
     commits: Option<[LogIndex; 2]>,
     /// At a leader that leaves the group: the tick at which it began to wait, and its commit index a step ago.
-    parting: Option<(u64, LogIndex)>,
+    leave_wait: Option<(u64, LogIndex)>,
 }
 
 /// The next thing to do for a plan.
@@ -195,7 +195,7 @@ impl Consensus {
     ) -> bool {
         self.plan_progress.ticks += 1;
         if !self.configuration.is_joint() {
-            self.plan_progress.parting = None;
+            self.plan_progress.leave_wait = None;
         }
         if !self.leads() {
             self.plan_progress.commits = None;
@@ -271,14 +271,14 @@ impl Consensus {
     fn waits_for_new_voters(&mut self) -> bool {
         let now = self.plan_progress.ticks;
         let commit = self.commit();
-        let (since, goal) = self.plan_progress.parting.unwrap_or((now, commit));
-        self.plan_progress.parting = Some((since, commit));
+        let (since, goal) = self.plan_progress.leave_wait.unwrap_or((now, commit));
+        self.plan_progress.leave_wait = Some((since, commit));
 
         // Only voters that have just got their vote are waited for. The wait has a bound, since one of them may never
         // catch up.
         let group = &self.configuration;
         let lags = |voter: &ReplicaId| !group.voters_outgoing.contains(voter) && self.matched(*voter) < Some(goal);
-        group.is_joint() && now - since < PARTING_TICKS_MAX && group.voters.iter().any(lags)
+        group.is_joint() && now - since < LEAVE_WAIT_TICKS_MAX && group.voters.iter().any(lags)
     }
 
     /// Whether this leader fills a learner that answers. Another leader has other files, and would start over.

@@ -1,7 +1,7 @@
 //! The consensus of one shard's replicas: raft-rs, its log in memory, elections, and changes of the group.
 //!
 //! [`Consensus`] owns the raft group. It knows nothing of the shard's state but whether there is a proven one, and
-//! hands out the committed entries up to [`Consensus::handed_out`]. Outside of this module only a replica's status
+//! hands out the committed entries up to [`Consensus::applicable_index`]. Outside of this module only a replica's status
 //! names a type of raft-rs: its role.
 //!
 //! This file opens the group, answers questions about it, and takes proposals. Six files drive it:
@@ -82,7 +82,7 @@ pub(crate) struct Consensus {
     /// A hard state that needs no sync of its own and goes with the next block.
     unwritten: Option<HardState>,
     /// The last index that raft handed out as committed and persisted.
-    handed_out: LogIndex,
+    applicable_index: LogIndex,
     /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
     snapshot: Option<SteppedSnapshot>,
     leadership: Leadership,
@@ -162,13 +162,13 @@ impl Consensus {
         let change = members::committed_change(&entries).unwrap_or_default();
         hard_state.commit = hard_state.commit.max(start.index).max(change);
         let configuration = start.configuration.clone();
-        let handed_out = start.index;
+        let applicable_index = start.index;
         let synced_term = hard_state.term;
         let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
         assert!(hard_state.commit <= last, "a replica starts with all entries that it holds to be committed");
         let store = LogStore::new(hard_state, boundary, start.configuration, entries);
 
-        let config = raft_config(replica, handed_out, settings);
+        let config = raft_config(replica, applicable_index, settings);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, store, &logger)
             .map_err(|error| BadLog(format!("shard {shard}: raft does not begin: {error}")))?;
@@ -181,7 +181,7 @@ impl Consensus {
             election: ElectionClock::new(seed, settings.election_ticks),
             pending_readies: PendingReadies::new(synced_term),
             unwritten: None,
-            handed_out,
+            applicable_index,
             snapshot: None,
             leadership: Leadership::default(),
             campaigns: Campaigns::default(),
@@ -270,7 +270,7 @@ impl Consensus {
 
     /// The last index that may be applied.
     pub(crate) fn applicable_index(&self) -> LogIndex {
-        self.handed_out
+        self.applicable_index
     }
 
     /// Whether this leader has committed an entry of its own term. Before that it does not know what is committed.
@@ -430,7 +430,7 @@ fn raft_config(replica: ReplicaId, applied: LogIndex, settings: &Settings) -> ra
         check_quorum: true,
         pre_vote: true,
         min_election_tick: election_tick,
-        max_election_tick: election::ELECTION_TICKS_MOST,
+        max_election_tick: election::ELECTION_TICKS_MAX,
         // The commit index rides on the next append or heartbeat: half the messages.
         skip_bcast_commit: true,
         max_uncommitted_size: settings.uncommitted_bytes_max as u64,

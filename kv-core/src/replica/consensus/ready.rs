@@ -179,10 +179,10 @@ impl Consensus {
         let mut held = Vec::new();
 
         // Only a leader's Ready has messages of this kind. They leave before the block, so that all disks work at once.
-        let may_speak = self.is_term_synced();
+        let is_term_synced = self.is_term_synced();
         for message in ready.take_messages() {
             let Some(message) = self.convert_message(message) else { continue };
-            if may_speak {
+            if is_term_synced {
                 self.send(message, cx, snapshots);
             } else {
                 point!(LeaderWaitedForItsTerm);
@@ -205,9 +205,9 @@ impl Consensus {
         self.apply_conf_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         if let Some(index) = committed {
-            assert!(self.handed_out < index, "each entry is handed out once");
+            assert!(self.applicable_index < index, "each entry is handed out once");
             assert!(index <= self.commit().min(self.persisted()), "only committed and synced entries are handed out");
-            self.handed_out = index;
+            self.applicable_index = index;
         }
 
         // A vote or an acknowledgement promises what is on the disk. The answer to a heartbeat promises nothing.
@@ -253,7 +253,7 @@ impl Consensus {
         let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
         assert!(
-            entries.first().is_none_or(|first| first.index > self.handed_out.0),
+            entries.first().is_none_or(|first| first.index > self.applicable_index.0),
             "an entry that was handed out is never replaced"
         );
         records.extend(entries.iter().map(|entry| Record::Entry { shard, entry: entry_from_raft(entry) }));
@@ -283,7 +283,7 @@ impl Consensus {
         let index = LogIndex(ready.snapshot().get_metadata().index);
         assert_eq!(snapshot.install.index, index, "the snapshot taken is the one that was staged");
         debug_assert!(!snapshot.is_taken, "one Ready brings a snapshot");
-        assert!(self.handed_out <= index, "a snapshot takes back nothing that was handed out");
+        assert!(self.applicable_index <= index, "a snapshot takes back nothing that was handed out");
         snapshot.is_taken = true;
         let install = snapshot.install.clone();
         let store = self.raft.mut_store();
@@ -291,7 +291,7 @@ impl Consensus {
         point!(InstallOverUndecided if store.last() > store.commit());
         store.install(Boundary { index, term: install.term, configuration: install.configuration.clone() });
         self.configuration = install.configuration.clone();
-        self.handed_out = index;
+        self.applicable_index = index;
         install
     }
 

@@ -114,8 +114,8 @@ pub(crate) fn check_message(
 /// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
 /// that were committed here.
 fn check_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
-    let parted = message.snapshot.as_ref().is_some_and(|mark| has_diverged(consensus, mark.index, mark.term));
-    if parted && message.term.0 >= consensus.raft.raft.term {
+    let diverged = message.snapshot.as_ref().is_some_and(|mark| has_diverged(consensus, mark.index, mark.term));
+    if diverged && message.term.0 >= consensus.raft.raft.term {
         return MessageAction::Quarantine(
             "a leader's snapshot differs from this log at an index that is committed here",
         );

@@ -50,7 +50,7 @@ impl Machine {
             return Ok(None);
         }
         // An earlier call may have left lookups for this entry. Finishing them first saves decoding it again in vain.
-        if !self.gathering.advance(state, consensus, cx)? {
+        if !self.prefetcher.advance(state, consensus, cx)? {
             return Ok(None);
         }
 
@@ -94,7 +94,7 @@ impl Machine {
 
         // Applying reads old records and can't be interrupted. So they are gathered first, and the entry waits while
         // any is being fetched from the disk.
-        if !self.gathering.prefetch(&commands, state, consensus, cx)? {
+        if !self.prefetcher.prefetch(&commands, state, consensus, cx)? {
             return Ok(None);
         }
 
@@ -140,7 +140,7 @@ impl Machine {
     /// The entry that was applied last is answered, and needs its old records no more.
     #[inline]
     pub(crate) fn end_entry(&mut self) {
-        self.gathering.end();
+        self.prefetcher.end();
         if let Phase::Live(state) = &mut self.phase {
             state.clear_prefetched();
         }
@@ -148,7 +148,7 @@ impl Machine {
 
     /// The record of this key was fetched for an entry.
     pub(crate) fn fetched(&mut self, key: &[u8]) {
-        self.gathering.fetched(key);
+        self.prefetcher.fetched(key);
     }
 
     /// Whether the node's memtables have room. If not, the replica applies nothing until a checkpoint has taken a
@@ -161,6 +161,6 @@ impl Machine {
     /// Whether committed entries are left that only the bound of this turn kept from being applied.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
-        is_behind && !cx.pressure.are_memtables_full() && !self.gathering.waits()
+        is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.waits()
     }
 }

@@ -71,13 +71,13 @@ const NO_SPACE_RETRY_TICKS: u64 = 20;
 /// Ticks at its bounds after which a replica makes a checkpoint without a mark.
 const OVERDUE_TICKS: u64 = 4;
 /// The time in which a new checkpoint is usually confirmed, or the log on disk learns of entries that were given up.
-const RELIEF_MICROS: u64 = 200_000;
+const PROGRESS_GRACE_MICROS: u64 = 200_000;
 
 /// A replica with a state takes no more entries once so many times `checkpoint_log_bytes_max` are applied since
 /// its last checkpoint.
-const LOG_FULL_TIMES: usize = 2;
+const LOG_FULL_FACTOR: usize = 2;
 /// The same for a replica without a state, which counts all committed entries that it keeps.
-const STATELESS_LOG_FULL_TIMES: usize = 3;
+const STATELESS_LOG_FULL_FACTOR: usize = 3;
 
 /// Smaller checkpoints end too soon to be worth staggering.
 const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
@@ -390,7 +390,7 @@ impl Machine {
         self.truncate_log(consensus, cx);
 
         let checkpointing = &mut self.checkpointing;
-        let is_recent = checkpointing.progress_at.is_some_and(|at| cx.steady.micros_since(at) < RELIEF_MICROS);
+        let is_recent = checkpointing.progress_at.is_some_and(|at| cx.steady.micros_since(at) < PROGRESS_GRACE_MICROS);
         let is_shrinking = checkpointing.is_writing || is_recent;
 
         // A node that takes no writes may write no further block, and so may not call again.
@@ -443,7 +443,7 @@ impl Machine {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
         }
-        scarce_budget(self.checkpointing.log_bytes, class.bound(LOG_FULL_TIMES * settings.checkpoint_log_bytes_max()))
+        scarce_budget(self.checkpointing.log_bytes, class.bound(LOG_FULL_FACTOR * settings.checkpoint_log_bytes_max()))
     }
 
     /// Whether the log has room for a bulk write. Entries that are not applied count too: a few of them can be as large
@@ -461,7 +461,7 @@ impl Machine {
 
         // Until a checkpoint is due, no wait would bring more room, however long the write is.
         let due_bytes = settings.checkpoint_log_bytes_max();
-        let fits = used < due_bytes || used + bytes <= WriteClass::Bulk.bound(LOG_FULL_TIMES * due_bytes);
+        let fits = used < due_bytes || used + bytes <= WriteClass::Bulk.bound(LOG_FULL_FACTOR * due_bytes);
         fits && marks::has_budget_for_bulk(unproposed, consensus, settings)
     }
 
@@ -471,8 +471,8 @@ impl Machine {
     pub(crate) fn is_log_full(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let kept = cx.settings.checkpoint_log_bytes_max();
         match self.state() {
-            Some(_) => self.checkpointing.log_bytes >= LOG_FULL_TIMES * kept,
-            None => consensus.log().bytes_up_to(consensus.applicable_index()) >= STATELESS_LOG_FULL_TIMES * kept,
+            Some(_) => self.checkpointing.log_bytes >= LOG_FULL_FACTOR * kept,
+            None => consensus.log().bytes_up_to(consensus.applicable_index()) >= STATELESS_LOG_FULL_FACTOR * kept,
         }
     }
 }

@@ -58,17 +58,17 @@ impl Estimate {
 pub(super) struct ShardClock {
     own: Estimate,
     /// The estimates of other replicas that are not looked at yet; at most one for each.
-    heard: BTreeMap<NodeId, Estimate>,
+    received: BTreeMap<NodeId, Estimate>,
     /// The ticks for which it has waited for answers.
-    asking_ticks: Option<u64>,
+    request_ticks: Option<u64>,
     /// The last term in which it has requested estimates as the leader, or had no need to.
-    asked_in: Term,
+    request_term: Term,
 }
 
 impl ShardClock {
     /// The clock of a state that was just loaded.
     pub(super) fn new(state: &ShardState, steady: Time) -> Self {
-        Self { own: Estimate::of(state, steady), asking_ticks: Some(0), ..Self::default() }
+        Self { own: Estimate::of(state, steady), request_ticks: Some(0), ..Self::default() }
     }
 
     /// An entry has brought a time. Its own leader keeps counting, or it would lose the time that each entry takes.
@@ -77,8 +77,8 @@ impl ShardClock {
         self.own =
             if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
         if is_own {
-            self.asking_ticks = None;
-            self.asked_in = state.applied().1;
+            self.request_ticks = None;
+            self.request_term = state.applied().1;
         }
     }
 
@@ -89,12 +89,12 @@ impl ShardClock {
 
     /// Whether it waits for the estimates of others. A time that a leader writes meanwhile would make them worthless.
     pub(super) fn awaits_estimates(&self, state: Option<&ShardState>) -> bool {
-        self.asking_ticks.is_some() && state.is_some_and(shares_time)
+        self.request_ticks.is_some() && state.is_some_and(shares_time)
     }
 
     /// Whether a tick would do nothing here.
     pub(super) fn is_quiescent(&self, state: &ShardState) -> bool {
-        self.heard.is_empty() && !self.awaits_estimates(Some(state))
+        self.received.is_empty() && !self.awaits_estimates(Some(state))
     }
 
     /// Each tick: requests the estimates of the others if it must, and takes their answers.
@@ -103,21 +103,21 @@ impl ShardClock {
             let leads = consensus.leads();
             // The estimate of a new leader may be behind, for example after a restart. So it asks the others once in
             // each term.
-            if leads && self.asked_in != consensus.term() {
-                self.asking_ticks = Some(0);
-                self.asked_in = consensus.term();
+            if leads && self.request_term != consensus.term() {
+                self.request_ticks = Some(0);
+                self.request_term = consensus.term();
             }
 
             // Expiry and writes with deadlines wait for the leader's question, so one answer or a few ticks end it. A
             // follower holds nothing up, and asks until its leader answers.
-            let is_answered = |ticks: u64| ticks > 0 && !self.heard.is_empty();
+            let is_answered = |ticks: u64| ticks > 0 && !self.received.is_empty();
             let is_over = |ticks: &mut u64| {
                 leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
             };
-            self.asking_ticks.take_if(is_over);
+            self.request_ticks.take_if(is_over);
 
-            let is_due = self.asking_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_RESEND_TICKS));
-            self.asking_ticks = self.asking_ticks.map(|ticks| ticks + 1);
+            let is_due = self.request_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_RESEND_TICKS));
+            self.request_ticks = self.request_ticks.map(|ticks| ticks + 1);
             if is_due {
                 let report = TimeReport { wants_answer: true, ..self.report(state, cx.steady) };
                 for to in consensus.other_nodes() {
@@ -126,7 +126,7 @@ impl ShardClock {
             }
         }
 
-        if !self.heard.is_empty() {
+        if !self.received.is_empty() {
             self.take_estimates(state.applied().0, consensus, cx.steady);
         }
     }
@@ -146,10 +146,10 @@ impl ShardClock {
         let TimeReport { time, applied, wants_answer } = report;
 
         // The estimate may be of a state that this replica has not reached yet, so it is kept for a tick to look at.
-        self.heard.insert(from, Estimate { time, at: cx.steady, index: applied });
+        self.received.insert(from, Estimate { time, at: cx.steady, index: applied });
 
         // A follower stops asking only when its leader has answered. Other followers may be as far behind as it is.
-        self.asking_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
+        self.request_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
         if wants_answer {
             cx.send(from, PeerMessage::Time { shard: consensus.shard(), report: self.report(state, cx.steady) });
         }
@@ -168,8 +168,8 @@ impl ShardClock {
         if consensus.leads() && (applied.0 + 1..=consensus.last_index().0).any(has_time) {
             return;
         }
-        let Self { own, heard, .. } = self;
-        heard.retain(|_, other| {
+        let Self { own, received, .. } = self;
+        received.retain(|_, other| {
             // An estimate that counts from an earlier entry may be ahead of the time from which later deadlines count.
             let is_comparable = (own.index..=applied).contains(&other.index);
             if is_comparable && other.now(steady) > own.now(steady) {

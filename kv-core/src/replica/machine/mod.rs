@@ -61,7 +61,7 @@ pub(crate) struct Machine {
     /// The state of a shard without entries. It is of use while nothing of the log has been given up.
     initial: Option<StateHeader>,
     loads: Loads,
-    gathering: Prefetcher,
+    prefetcher: Prefetcher,
     checkpointing: CheckpointState,
     pub(crate) marks: Marks,
     pub(crate) receiver: SnapshotReceiver,
@@ -130,7 +130,7 @@ impl Machine {
             initial,
             retained: SnapshotRetention::new(install.as_ref().map(|install| install.index)),
             loads: Loads::new(install),
-            gathering: Prefetcher::default(),
+            prefetcher: Prefetcher::default(),
             checkpointing: CheckpointState::default(),
             marks: Marks::default(),
             receiver: SnapshotReceiver::new(shard, replica),

@@ -12,7 +12,7 @@ use crate::turn::message::PIECES_AHEAD_MAX;
 #[derive(Debug)]
 pub(super) struct Pieces {
     /// The files that are not complete, each with the offset of its first byte that is not written.
-    lacking: VecDeque<(u32, u64)>,
+    missing: VecDeque<(u32, u64)>,
     /// Pieces of the first of them that wait, by their offsets. Beyond the stream's bound the last is dropped.
     waiting: BTreeMap<u64, Bytes>,
     is_writing: bool,
@@ -21,9 +21,9 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
-    pub(super) fn new(lacking: &[(u32, u64)]) -> Self {
+    pub(super) fn new(missing: &[(u32, u64)]) -> Self {
         Self {
-            lacking: lacking.iter().copied().collect(),
+            missing: missing.iter().copied().collect(),
             waiting: BTreeMap::new(),
             is_writing: false,
             fetched_bytes: 0,
@@ -32,7 +32,7 @@ impl Pieces {
 
     /// The file and offset of the first piece that is not written; `None` at the end.
     pub(super) fn wanted(&self) -> Option<(u32, u64)> {
-        self.lacking.front().copied()
+        self.missing.front().copied()
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -45,9 +45,9 @@ impl Pieces {
 
     /// Takes a piece from the network.
     pub(super) fn receive(&mut self, file: u32, offset: u64, bytes: Bytes) {
-        let is_lacking = self.wanted().is_some_and(|(wanted, written)| file == wanted && offset >= written);
-        point!(PieceOutOfTurn if !is_lacking);
-        if is_lacking {
+        let is_missing = self.wanted().is_some_and(|(wanted, written)| file == wanted && offset >= written);
+        point!(PieceOutOfTurn if !is_missing);
+        if is_missing {
             point!(PieceCameAhead if self.wanted() != Some((file, offset)));
             self.waiting.insert(offset, bytes);
         }
@@ -70,14 +70,14 @@ impl Pieces {
 
     /// A file of so many bytes is written up to an offset.
     pub(super) fn written(&mut self, file: u32, next_offset: u64, file_bytes: u64) {
-        let Some((_, offset)) = self.lacking.front_mut().filter(|(first, _)| *first == file) else { return };
+        let Some((_, offset)) = self.missing.front_mut().filter(|(first, _)| *first == file) else { return };
         *offset = next_offset;
         self.is_writing = false;
 
         // Pieces that are written by now, or that begin beyond the file's end, would never be taken out.
         self.waiting.retain(|offset, _| (next_offset..file_bytes).contains(offset));
         if next_offset >= file_bytes {
-            self.lacking.pop_front();
+            self.missing.pop_front();
         }
     }
 }

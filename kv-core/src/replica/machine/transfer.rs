@@ -67,7 +67,7 @@ struct Transfer {
     /// raft's message; `None` for a replica that lost its own checkpoint.
     message: Option<Box<RaftMessage>>,
     stage: Stage,
-    quiet_ticks: u64,
+    idle_ticks: u64,
     ticks: u64,
 }
 
@@ -190,7 +190,7 @@ impl SnapshotReceiver {
                 old.from = from;
                 old.stream = stream;
                 old.message = message;
-                old.quiet_ticks = 0;
+                old.idle_ticks = 0;
                 return self.request_next_piece(cx);
             }
 
@@ -204,15 +204,15 @@ impl SnapshotReceiver {
         let job = CheckpointJob::Stage { replica: self.replica, manifest: manifest.clone() };
         cx.start_job(job);
         let stage = Stage::Staging;
-        self.transfer = Some(Transfer { from, stream, manifest, staging, message, stage, quiet_ticks: 0, ticks: 0 });
+        self.transfer = Some(Transfer { from, stream, manifest, staging, message, stage, idle_ticks: 0, ticks: 0 });
     }
 
     /// Staging is ready: these files are lacking.
-    pub(crate) fn staged(&mut self, staging: StagingId, lacking: &[(u32, u64)], cx: &mut Context<'_>) {
+    pub(crate) fn staged(&mut self, staging: StagingId, missing: &[(u32, u64)], cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         if matches!(transfer.stage, Stage::Staging) {
-            transfer.quiet_ticks = 0;
-            transfer.stage = Stage::Fetching(Pieces::new(lacking));
+            transfer.idle_ticks = 0;
+            transfer.stage = Stage::Fetching(Pieces::new(missing));
             self.request_next_piece(cx);
         }
     }
@@ -236,7 +236,7 @@ impl SnapshotReceiver {
     }
 
     fn write_next_piece(&mut self, cx: &mut Context<'_>) {
-        let Some(Transfer { stage: Stage::Fetching(pieces), staging, quiet_ticks, .. }) = &mut self.transfer else {
+        let Some(Transfer { stage: Stage::Fetching(pieces), staging, idle_ticks, .. }) = &mut self.transfer else {
             return;
         };
         let Some((file, offset, bytes)) = pieces.begin_write() else { return };
@@ -246,7 +246,7 @@ impl SnapshotReceiver {
             point!(PieceUnreadable);
             return self.suspend_transfer(cx);
         }
-        *quiet_ticks = 0;
+        *idle_ticks = 0;
         cx.start_job(CheckpointJob::WritePiece { replica: self.replica, staging: *staging, file, offset, bytes });
     }
 
@@ -421,11 +421,11 @@ impl SnapshotReceiver {
         }
         match transfer.stage {
             Stage::Fetching(_) => {
-                transfer.quiet_ticks += 1;
-                if transfer.quiet_ticks > IDLE_TICKS_MAX {
+                transfer.idle_ticks += 1;
+                if transfer.idle_ticks > IDLE_TICKS_MAX {
                     point!(StreamStalled);
                     self.suspend_transfer(cx);
-                } else if transfer.quiet_ticks.is_multiple_of(RESEND_TICKS) {
+                } else if transfer.idle_ticks.is_multiple_of(RESEND_TICKS) {
                     point!(PieceRetried);
                     self.request_next_piece(cx);
                 }

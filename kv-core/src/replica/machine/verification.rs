@@ -16,7 +16,7 @@ const ARRIVAL_TICKS_MIN: u64 = 20;
 #[derive(Debug)]
 pub(super) struct VerificationPacer {
     /// Bytes that were read and that no tick has paid for yet.
-    owed_bytes: u64,
+    debt_bytes: u64,
     is_running: bool,
     /// The bytes that arrived in a tick, on average.
     arrival_bytes: u64,
@@ -25,7 +25,7 @@ pub(super) struct VerificationPacer {
 impl VerificationPacer {
     /// For files of which so many bytes have arrived in so many ticks.
     pub(super) fn new(bytes: u64, ticks: u64) -> Self {
-        Self { owed_bytes: 0, is_running: false, arrival_bytes: bytes / ticks.max(ARRIVAL_TICKS_MIN) }
+        Self { debt_bytes: 0, is_running: false, arrival_bytes: bytes / ticks.max(ARRIVAL_TICKS_MIN) }
     }
 
     /// The bytes of the next job, if one may begin now in a stream of so many ticks.
@@ -36,19 +36,19 @@ impl VerificationPacer {
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(cx.node).is_none());
         // No later stream resumes a verification, so a low rate must not make it outlast its own.
         let is_paced = is_new && move_bytes > 0 && ticks < cx.settings.stream_ticks(true) / 2;
-        let bytes = if is_paced { allowed.saturating_sub(self.owed_bytes) } else { u64::MAX };
+        let bytes = if is_paced { allowed.saturating_sub(self.debt_bytes) } else { u64::MAX };
         point!(VerificationWaitedForTheRate if bytes == 0);
         (bytes > 0 && !std::mem::replace(&mut self.is_running, true)).then_some(bytes.min(JOB_BYTES_MAX))
     }
 
     pub(super) fn end_job(&mut self, bytes: u64) {
-        self.owed_bytes += bytes;
+        self.debt_bytes += bytes;
         self.is_running = false;
     }
 
     pub(super) fn tick(&mut self, move_bytes: u64) {
         let paid = if move_bytes == 0 { u64::MAX } else { self.bytes_per_tick(move_bytes) };
-        self.owed_bytes = self.owed_bytes.saturating_sub(paid);
+        self.debt_bytes = self.debt_bytes.saturating_sub(paid);
     }
 
     fn bytes_per_tick(&self, move_bytes: u64) -> u64 {

@@ -257,7 +257,7 @@ impl Requests {
                 point!(ProbeTookTooLong);
                 failed = self.answer_read(&read.as_linearizable(), Some(0), consensus, machine, cx);
             } else {
-                let has_lost_its_probe = read.asked && !is_probing;
+                let has_lost_its_probe = read.is_probe_sent && !is_probing;
                 let queue = if has_lost_its_probe {
                     &mut self.reads.needs_reconfirmation
                 } else {

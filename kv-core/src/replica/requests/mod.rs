@@ -25,7 +25,7 @@ mod reads;
 mod refusals;
 mod topic_waits;
 
-pub use self::admission::OWN_COMMANDS_MAX;
+pub use self::admission::INTERNAL_COMMANDS_MAX;
 pub(crate) use self::reads::ConfirmationId;
 use self::{
     blocked::BlockedRequests,

@@ -41,7 +41,7 @@ const FAN_OUT_BYTES_MAX: usize = 1024 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct TopicWaits {
     /// By the id of the topic and the awaited messages.
-    lines: BTreeMap<Partition, BTreeMap<(u64, Awaited), WaitQueue>>,
+    queues: BTreeMap<Partition, BTreeMap<(u64, Awaited), WaitQueue>>,
     /// The partitions to look at.
     changed: BTreeSet<Partition>,
     fetching: BTreeMap<FetchNumber, Partition>,
@@ -53,9 +53,9 @@ pub(super) struct TopicWaits {
 struct WaitQueue {
     waiters: VecDeque<Waiter>,
     /// The number of messages that woken consumers are about to claim.
-    promised: u64,
+    expected_claims: u64,
     /// Ticks for which some were promised, and no claim has come.
-    silent_ticks: u8,
+    unclaimed_ticks: u8,
     next_due: Option<LogTime>,
     fetch: Option<FetchNumber>,
     misses: u8,
@@ -90,14 +90,14 @@ impl TopicWaits {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.lines.is_empty()
+        self.queues.is_empty()
     }
 
     pub(super) fn queue(&mut self, request: RequestId, deadline: Time, wait: Wait, cx: &Context<'_>) {
         let until =
             cx.steady.plus_micros((1_000 * wait.millis.min(WAIT_MILLIS_MAX)).min(deadline.micros_since(cx.now)));
         self.changed.insert(wait.partition.clone());
-        let line = self.lines.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
+        let line = self.queues.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
         line.waiters.push_back(Waiter { request, count: wait.count.max(1), last_hash: wait.last_hash, until });
         self.count += 1;
     }
@@ -107,23 +107,23 @@ impl TopicWaits {
     pub(super) fn record_applied(&mut self, commands: &[Command]) {
         // A split may have given any of the partitions to the child.
         if commands.iter().any(|command| matches!(command, Command::Split(_))) {
-            self.changed.extend(self.lines.keys().cloned());
+            self.changed.extend(self.queues.keys().cloned());
         }
 
         // A timer that fires appends a message, or brings a retry back.
         let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
         let expired = due.filter_map(|(_, key)| Some(Partition::of_key(key.as_bytes())?.0));
-        self.changed.extend(expired.filter(|partition| self.lines.contains_key(partition)));
+        self.changed.extend(expired.filter(|partition| self.queues.contains_key(partition)));
 
         for command in commands.iter().filter_map(Command::topic_command) {
-            let Some(lines) = self.lines.get_mut(&command.partition) else { continue };
+            let Some(lines) = self.queues.get_mut(&command.partition) else { continue };
             self.changed.insert(command.partition.clone());
             if let TopicAction::Claim { group, count, .. } = &command.action
                 && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
             {
                 // A woken consumer has made its claim, so those messages are promised no more.
-                line.promised = line.promised.saturating_sub((*count).into());
-                line.silent_ticks = 0;
+                line.expected_claims = line.expected_claims.saturating_sub((*count).into());
+                line.unclaimed_ticks = 0;
             }
         }
     }
@@ -136,7 +136,7 @@ impl TopicWaits {
     /// Ends the waits whose time is over.
     pub(super) fn tick(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         let now = machine.time(cx);
-        for (partition, lines) in &mut self.lines {
+        for (partition, lines) in &mut self.queues {
             for line in lines.values_mut() {
                 self.count -= line.waiters.len();
                 line.waiters.retain(|waiter| {
@@ -145,22 +145,23 @@ impl TopicWaits {
                     !is_over
                 });
                 self.count += line.waiters.len();
-                line.silent_ticks = if line.promised > 0 { line.silent_ticks.saturating_add(1) } else { 0 };
+                line.unclaimed_ticks =
+                    if line.expected_claims > 0 { line.unclaimed_ticks.saturating_add(1) } else { 0 };
 
                 // The partition needs another look if woken consumers have not claimed, if the last look has missed, or
                 // if a delivery has become due. No command announces any of these.
-                if line.silent_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
+                if line.unclaimed_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
                     self.changed.insert(partition.clone());
                 }
             }
             lines.retain(|_, line| !line.waiters.is_empty());
         }
-        self.lines.retain(|_, lines| !lines.is_empty());
+        self.queues.retain(|_, lines| !lines.is_empty());
     }
 
     /// Takes out all waits.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
-        let lines = std::mem::take(self).lines.into_values().flat_map(BTreeMap::into_values);
+        let lines = std::mem::take(self).queues.into_values().flat_map(BTreeMap::into_values);
         lines.flat_map(|line| line.waiters).map(|waiter| waiter.request)
     }
 
@@ -180,7 +181,7 @@ impl TopicWaits {
 
         // A partition leaves the set only after its look, so that a failure of the key index loses no wake-up.
         while let Some(partition) = self.changed.first() {
-            let lines = self.lines.get_mut(partition).into_iter().flatten();
+            let lines = self.queues.get_mut(partition).into_iter().flatten();
             for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
                 if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
                     continue;
@@ -276,20 +277,20 @@ impl WaitQueue {
     fn wake(&mut self, ready: u64, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
         // Consumers that were woken and have not claimed may be gone. Their messages must not stay promised to them.
-        let wakes_all = ready == u64::MAX || (ready > 0 && self.silent_ticks > 1);
-        if self.silent_ticks > 1 {
-            self.promised = 0;
-            self.silent_ticks = 0;
+        let wakes_all = ready == u64::MAX || (ready > 0 && self.unclaimed_ticks > 1);
+        if self.unclaimed_ticks > 1 {
+            self.expected_claims = 0;
+            self.unclaimed_ticks = 0;
         }
 
         // Messages that are promised wake nobody else, or all consumers would race for each message.
-        while (wakes_all || self.promised < ready)
+        while (wakes_all || self.expected_claims < ready)
             && let Some(waiter) = self.waiters.pop_front()
         {
-            self.promised += u64::from(waiter.count);
+            self.expected_claims += u64::from(waiter.count);
             cx.reply(waiter.request, Ok(Answer::Awaited(true)));
         }
-        self.promised = self.promised.min(ready);
+        self.expected_claims = self.expected_claims.min(ready);
         before - self.waiters.len()
     }
 }

@@ -87,7 +87,7 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 #[derive(Debug)]
 pub struct Count {
     grouping: Grouping,
-    unasked: VecDeque<Partition>,
+    unsent: VecDeque<Partition>,
     groups: BTreeMap<Bytes, Totals>,
     groups_bytes: usize,
     keys: u64,
@@ -97,12 +97,12 @@ impl Count {
     /// A count of a range. The map only says into which arcs the first requests are cut.
     #[must_use]
     pub fn new(range: &KeyRange, grouping: Grouping, map: &ShardMap) -> Self {
-        Self { grouping, unasked: Partition::all(range, map).into(), groups: BTreeMap::new(), groups_bytes: 0, keys: 0 }
+        Self { grouping, unsent: Partition::all(range, map).into(), groups: BTreeMap::new(), groups_bytes: 0, keys: 0 }
     }
 
     /// A request that was not given out yet.
     pub fn next_request(&mut self) -> Option<PageRequest> {
-        let Partition { range, arc } = self.unasked.pop_front()?;
+        let Partition { range, arc } = self.unsent.pop_front()?;
         // An older node ignores `totals` and sends entries. So the request also asks for their values.
         Some(PageRequest {
             scan: Scan { range, reverse: false, keys_only: false },
@@ -128,9 +128,9 @@ impl Count {
 
         let Page { arc: covered, entries, groups, next, .. } = page;
         let rest = next.map(|from| KeyRange { from, to: range.to.clone() }).filter(|rest| !rest.is_empty());
-        self.unasked.extend(rest.map(|range| Partition { range, arc: covered }));
+        self.unsent.extend(rest.map(|range| Partition { range, arc: covered }));
         // After a split the page covers only a part of the arc. The other part goes on where this page began.
-        self.unasked.extend(asked.arc.behind(covered).map(|arc| Partition { range, arc }));
+        self.unsent.extend(asked.arc.behind(covered).map(|arc| Partition { range, arc }));
 
         // An older node has sent entries instead of totals. They are added up here.
         let mut tally = Tally::new(&self.grouping);

@@ -32,7 +32,7 @@ pub use attempt::{
 };
 pub use relay::{Relay, Retry};
 pub use remedy::Remedy;
-pub use restore::DISSENT_MICROS_MIN;
+pub use restore::MISMATCH_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};
 
 /// First time for which a failed node is skipped, in microseconds. It doubles with each further failure.
@@ -82,10 +82,10 @@ pub struct Router {
     zone: Option<String>,
     /// At most one entry for a node of the map.
     avoided_until: BTreeMap<NodeId, Time>,
-    witnesses: restore::RestoreDetector,
+    restore_detector: restore::RestoreDetector,
     restores: u64,
     /// The fingerprint of the map that the last restore has replaced.
-    dropped: Option<u64>,
+    dropped_fingerprint: Option<u64>,
 }
 
 /// The recent behaviour of a node.
@@ -148,7 +148,7 @@ impl Router {
         // again.
         self.map_wanted = false;
         if taken {
-            self.witnesses = restore::RestoreDetector::of(map);
+            self.restore_detector = restore::RestoreDetector::of(map);
         }
         if let (true, Some(map)) = (taken, &self.map) {
             self.health.retain(|node, _| map.node(*node).is_some());
@@ -168,18 +168,22 @@ impl Router {
         let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.update_map(map) };
         if map.version > own.version {
             // A node that joined after the copy was made may still run, with the map that was dropped.
-            let is_left_over = own.node(node).is_none() && self.dropped == Some(restore::fingerprint(map));
+            let is_left_over = own.node(node).is_none() && self.dropped_fingerprint == Some(restore::fingerprint(map));
             return if is_left_over { Ok(false) } else { self.update_map(map) };
         }
 
         self.map_wanted = false;
-        if !self.witnesses.detect_restore(own, node, map, now) {
+        if !self.restore_detector.detect_restore(own, node, map, now) {
             return Ok(false);
         }
 
         // The cluster was restored, so the known leaders and the health of the nodes are void too. The router begins
         // anew.
-        let mut restored = Self { restores: self.restores + 1, dropped: Some(self.witnesses.own), ..Self::default() };
+        let mut restored = Self {
+            restores: self.restores + 1,
+            dropped_fingerprint: Some(self.restore_detector.own),
+            ..Self::default()
+        };
         restored.update_map(map)?;
         restored.zone = self.zone.take();
         *self = restored;
@@ -190,7 +194,7 @@ impl Router {
     /// all nodes for whole maps.
     #[must_use]
     pub fn has_conflicting_map(&self, now: Time) -> bool {
-        self.witnesses.has_recent_mismatch(now)
+        self.restore_detector.has_recent_mismatch(now)
     }
 
     /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
@@ -302,9 +306,9 @@ impl Router {
 
     /// Whether an operation must be held back, because the node refuses too many.
     fn should_throttle(&mut self, node: NodeId, now: Time, random: u64) -> bool {
-        let holds_back = self.throttles.get_mut(&node).is_some_and(|throttle| throttle.should_throttle(now, random));
-        point!(OperationHeldBack if holds_back);
-        holds_back
+        let is_throttled = self.throttles.get_mut(&node).is_some_and(|throttle| throttle.should_throttle(now, random));
+        point!(OperationHeldBack if is_throttled);
+        is_throttled
     }
 
     fn row(&self, destination: Destination) -> Option<&ShardRow> {

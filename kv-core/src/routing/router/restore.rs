@@ -1,7 +1,7 @@
 //! Notices that a cluster was restored from copies of its directories, which have an older map than the client.
 //!
 //! One node with a lower version proves nothing, because nodes lag. So the router gives up its map only if a majority
-//! of the nodes has told one and the same other map for [`DISSENT_MICROS_MIN`]. That map has a lower version, or the
+//! of the nodes has told one and the same other map for [`MISMATCH_MICROS_MIN`]. That map has a lower version, or the
 //! same version and other contents: a restored cluster gives versions again.
 //!
 //! A wrong verdict is safe. It costs new sessions, and writes whose outcome was uncertain end as unknown.
@@ -17,16 +17,16 @@ use crate::model::{
 };
 
 /// A node counts against the router's map once it has told the same other one for this many microseconds.
-pub const DISSENT_MICROS_MIN: u64 = 1_000_000;
+pub const MISMATCH_MICROS_MIN: u64 = 1_000_000;
 /// It no longer counts when it has not repeated that for this many microseconds.
-const DISSENT_MICROS_MAX: u64 = 20_000_000;
+const MISMATCH_EXPIRY_MICROS: u64 = 20_000_000;
 
 /// The answers of nodes since the router took its map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RestoreDetector {
     /// The fingerprint of the map as it was taken, without rows from refusals.
     pub(super) own: u64,
-    /// At most one entry for each node that has answered within [`DISSENT_MICROS_MAX`].
+    /// At most one entry for each node that has answered within [`MISMATCH_EXPIRY_MICROS`].
     answers: BTreeMap<NodeId, ReportedMap>,
 }
 
@@ -57,11 +57,11 @@ impl RestoreDetector {
     pub(super) fn has_recent_mismatch(&self, now: Time) -> bool {
         self.answers
             .values()
-            .any(|answer| answer.fingerprint != self.own && now.micros_since(answer.last) < DISSENT_MICROS_MAX)
+            .any(|answer| answer.fingerprint != self.own && now.micros_since(answer.last) < MISMATCH_EXPIRY_MICROS)
     }
 
     fn record(&mut self, node: NodeId, fingerprint: u64, now: Time) {
-        self.answers.retain(|_, answer| now.micros_since(answer.last) < DISSENT_MICROS_MAX);
+        self.answers.retain(|_, answer| now.micros_since(answer.last) < MISMATCH_EXPIRY_MICROS);
         // A node that changes its answer may only be catching up, so its time begins again.
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
         let first = same.map_or(now, |answer| answer.first);
@@ -71,7 +71,7 @@ impl RestoreDetector {
     /// Whether most nodes of a map have kept telling the map with this fingerprint.
     fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
-        let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= DISSENT_MICROS_MIN;
+        let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;
         answers.filter(|answer| answer.fingerprint == fingerprint).filter(lasts).count() > of.nodes.len() / 2
     }
 }

@@ -24,11 +24,11 @@ use crate::{
 
 /// A leader of keys with deadlines notes the time in the log after at most so many microseconds without. A crash of all
 /// replicas loses the time since the last note.
-pub const NOTE_MICROS: u64 = 60_000_000;
+pub const TIME_RECORD_INTERVAL_MICROS_MAX: u64 = 60_000_000;
 /// The same for a key that is nearly due.
-const NOTE_MICROS_LEAST: u64 = 1_000_000;
+const TIME_RECORD_INTERVAL_MICROS_MIN: u64 = 1_000_000;
 /// Between the two, such a crash costs the first key one part in so many of the time that it has left.
-const NOTE_PARTS: u64 = 30;
+const TIME_RECORD_INTERVAL_DIVISOR: u64 = 30;
 
 /// Where the search for due keys begins. It only saves work, and is in no digest.
 #[derive(Clone, Debug)]
@@ -62,7 +62,9 @@ impl Deadlines {
         let passed = self.backlogs.iter().flatten().map(|backlog| &backlog.first_row);
         let Some(first) = passed.chain(&self.first_row).min() else { return false };
         let left = deadline_of_key(first).map_or(u64::MAX, |(deadline, _)| deadline.0.saturating_sub(now.0));
-        now.0.saturating_sub(header.time.0) >= (left / NOTE_PARTS).clamp(NOTE_MICROS_LEAST, NOTE_MICROS)
+        now.0.saturating_sub(header.time.0)
+            >= (left / TIME_RECORD_INTERVAL_DIVISOR)
+                .clamp(TIME_RECORD_INTERVAL_MICROS_MIN, TIME_RECORD_INTERVAL_MICROS_MAX)
     }
 
     /// Replaces the row of a key.

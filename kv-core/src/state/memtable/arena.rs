@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// together.
 const CHUNK_BYTES_MIN: usize = 512;
 /// Longest value that is stored in a chunk.
-pub(super) const SHORT_BYTES_MAX: usize = 4096;
+pub(super) const INLINE_VALUE_BYTES_MAX: usize = 4096;
 /// Number of bits of a [`RecordOffset`] that have the record's offset in its chunk, in units of 8 bytes.
 const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 
@@ -47,11 +47,11 @@ pub(crate) struct Arena {
     /// Only the last one grows, up to its initial capacity. It is never sealed.
     chunks: Vec<Chunk>,
     chunk_bytes: usize,
-    longs: Vec<Bytes>,
-    /// Positions in `longs` that are free.
-    free_longs: Vec<u32>,
+    large_values: Vec<Bytes>,
+    /// Positions in `large_values` that are free.
+    free_large_slots: Vec<u32>,
     /// So many of the first long values are sealed.
-    sealed_longs: usize,
+    sealed_large_values: usize,
     bytes: usize,
 }
 
@@ -94,7 +94,7 @@ enum ValueKind {
     Removed,
     /// The value has this many bytes, and follows the key.
     Inline(u16),
-    /// The value is at this position in `longs`.
+    /// The value is at this position in `large_values`.
     Large(u32),
 }
 
@@ -115,19 +115,21 @@ impl Arena {
             let Chunk::Open(bytes) = chunk else { break };
             *chunk = Chunk::Sealed(Arc::new(std::mem::take(bytes)));
         }
-        self.free_longs.clear();
-        self.sealed_longs = self.longs.len();
+        self.free_large_slots.clear();
+        self.sealed_large_values = self.large_values.len();
     }
 
     /// The bytes that a clone copies after a [seal](Self::seal).
     pub(crate) fn copied_bytes(&self) -> usize {
-        size_of_val(&self.chunks[..]) + size_of_val(&self.longs[..]) + self.chunks.last().map_or(0, |last| last.len())
+        size_of_val(&self.chunks[..])
+            + size_of_val(&self.large_values[..])
+            + self.chunks.last().map_or(0, |last| last.len())
     }
 
     /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
         let short = value.map_or(0, bytes_of);
-        self.add_with_capacity(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
+        self.add_with_capacity(key, if short > INLINE_VALUE_BYTES_MAX { 0 } else { short }, value)
     }
 
     /// Replaces the value of a record, and returns the record's new position.
@@ -135,16 +137,16 @@ impl Arena {
         let head = self.head(place);
         let capacity = usize::from(head.capacity);
         if let ValueKind::Large(number) = head.kind
-            && number as usize >= self.sealed_longs
+            && number as usize >= self.sealed_large_values
         {
-            let old = std::mem::take(&mut self.longs[number as usize]);
+            let old = std::mem::take(&mut self.large_values[number as usize]);
             self.bytes -= old.len();
-            self.free_longs.push(number);
+            self.free_large_slots.push(number);
         }
 
         let short = value.map_or(0, bytes_of);
-        if short <= SHORT_BYTES_MAX && short > capacity {
-            return self.add_with_capacity(key, short.max(2 * capacity).min(SHORT_BYTES_MAX), value);
+        if short <= INLINE_VALUE_BYTES_MAX && short > capacity {
+            return self.add_with_capacity(key, short.max(2 * capacity).min(INLINE_VALUE_BYTES_MAX), value);
         }
 
         if matches!(self.chunks[split(place).0], Chunk::Sealed(_)) {
@@ -178,7 +180,7 @@ impl Arena {
         let value = match head.kind {
             ValueKind::Removed => None,
             ValueKind::Inline(bytes) => Some(&capacity[..usize::from(bytes)]),
-            ValueKind::Large(number) => Some(&self.longs[number as usize][..]),
+            ValueKind::Large(number) => Some(&self.large_values[number as usize][..]),
         };
         (key, value)
     }
@@ -186,7 +188,7 @@ impl Arena {
     /// The value of a record as independent [`Bytes`]: a copy of a short value, or a reference to a long one.
     pub(crate) fn share(&self, place: RecordOffset) -> Option<Bytes> {
         match self.head(place).kind {
-            ValueKind::Large(number) => Some(self.longs[number as usize].clone()),
+            ValueKind::Large(number) => Some(self.large_values[number as usize].clone()),
             _ => self.get(place).1.map(Bytes::copy_from_slice),
         }
     }
@@ -240,19 +242,19 @@ impl Arena {
     fn store(&mut self, value: Option<[&[u8]; 2]>) -> ValueKind {
         let Some(parts) = value else { return ValueKind::Removed };
         let bytes = bytes_of(parts);
-        if bytes <= SHORT_BYTES_MAX {
+        if bytes <= INLINE_VALUE_BYTES_MAX {
             return ValueKind::Inline(u16::try_from(bytes).expect("a short value has at most 4 KiB"));
         }
         self.bytes += bytes;
         let long = Bytes::from(parts.concat());
-        let number = match self.free_longs.pop() {
+        let number = match self.free_large_slots.pop() {
             Some(number) => {
-                self.longs[number as usize] = long;
+                self.large_values[number as usize] = long;
                 number
             }
             None => {
-                self.longs.push(long);
-                u32::try_from(self.longs.len() - 1).expect("a table has far fewer than 2 billion long values")
+                self.large_values.push(long);
+                u32::try_from(self.large_values.len() - 1).expect("a table has far fewer than 2 billion long values")
             }
         };
         ValueKind::Large(number)
@@ -291,7 +293,7 @@ impl RecordHeader {
         let [key_bytes, capacity] = [head as u16, (head >> 16) as u16];
         let kind = match (head >> 32) as u32 {
             u32::MAX => ValueKind::Removed,
-            long if long & Self::LONG != 0 => ValueKind::Large(long & !Self::LONG),
+            long if long & Self::LARGE_FLAG != 0 => ValueKind::Large(long & !Self::LARGE_FLAG),
             bytes => ValueKind::Inline(bytes as u16),
         };
         Self { key_bytes, capacity, kind }
@@ -301,13 +303,13 @@ impl RecordHeader {
         let value = match self.kind {
             ValueKind::Removed => u32::MAX,
             ValueKind::Inline(bytes) => u32::from(bytes),
-            ValueKind::Large(number) => number | Self::LONG,
+            ValueKind::Large(number) => number | Self::LARGE_FLAG,
         };
         (u64::from(self.key_bytes) | (u64::from(self.capacity) << 16) | (u64::from(value) << 32)).to_le_bytes()
     }
 
     /// The bit that marks a long value.
-    const LONG: u32 = 1 << 31;
+    const LARGE_FLAG: u32 = 1 << 31;
 }
 
 fn place_at(chunk: usize, offset: usize) -> RecordOffset {
@@ -356,7 +358,7 @@ mod tests {
     fn a_record_that_grows_bit_by_bit_moves_a_few_times() {
         let mut arena = Arena::default();
         let mut places = vec![arena.add(b"key", None)];
-        for bytes in 0..=SHORT_BYTES_MAX {
+        for bytes in 0..=INLINE_VALUE_BYTES_MAX {
             let last = places[places.len() - 1];
             let place = arena.replace(last, b"key", Some([&value(bytes), b""]));
             assert_eq!(arena.get(place).1, Some(&value(bytes)[..]));
@@ -365,15 +367,15 @@ mod tests {
             }
         }
         assert!(places.len() <= 11, "from 5 bytes to 4,096: {}", places.len());
-        assert!(arena.bytes() < 3 * SHORT_BYTES_MAX + 11 * (HEAD_BYTES + 8), "{}", arena.bytes());
+        assert!(arena.bytes() < 3 * INLINE_VALUE_BYTES_MAX + 11 * (HEAD_BYTES + 8), "{}", arena.bytes());
     }
 
     #[test]
     fn long_values_are_shared_and_freed_when_they_are_replaced() {
         let mut arena = Arena::default();
-        let place = arena.add(b"key", Some([b"head", &value(SHORT_BYTES_MAX)]));
+        let place = arena.add(b"key", Some([b"head", &value(INLINE_VALUE_BYTES_MAX)]));
         let shared = arena.share(place).unwrap();
-        assert_eq!(shared, [b"head", &value(SHORT_BYTES_MAX)[..]].concat());
+        assert_eq!(shared, [b"head", &value(INLINE_VALUE_BYTES_MAX)[..]].concat());
         assert!(!shared.is_unique());
         let other = arena.add(b"other", Some([&value(5000), b""]));
         assert_eq!(arena.replace(place, b"key", None), place);
@@ -381,7 +383,7 @@ mod tests {
         assert_eq!(arena.share(place), None);
         // The position of the removed value is used again.
         assert_eq!(arena.replace(place, b"key", Some([&value(6000), b""])), place);
-        assert_eq!((arena.longs.len(), arena.free_longs.len()), (2, 0));
+        assert_eq!((arena.large_values.len(), arena.free_large_slots.len()), (2, 0));
         assert_eq!(arena.get(other).1, Some(&value(5000)[..]));
         let short = arena.replace(place, b"key", Some([&value(10), b""]));
         assert_eq!(arena.get(short), (&b"key"[..], Some(&value(10)[..])));
@@ -400,7 +402,7 @@ mod tests {
             assert_eq!(arena.get(*place), (&number.to_be_bytes()[..], Some(&value(number as usize % 300)[..])));
         }
         assert!(arena.chunks.len() <= 10 + arena.bytes() / (CHUNK_BYTES * 15 / 16), "{} chunks", arena.chunks.len());
-        let longest = arena.add(&value(4097), Some([&value(SHORT_BYTES_MAX), b""]));
-        assert_eq!(arena.get(longest), (&value(4097)[..], Some(&value(SHORT_BYTES_MAX)[..])));
+        let longest = arena.add(&value(4097), Some([&value(INLINE_VALUE_BYTES_MAX), b""]));
+        assert_eq!(arena.get(longest), (&value(4097)[..], Some(&value(INLINE_VALUE_BYTES_MAX)[..])));
     }
 }

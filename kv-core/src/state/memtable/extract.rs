@@ -21,12 +21,12 @@ const PASS_COST_BYTES: usize = 32;
 pub(crate) struct RangeExtractor {
     copy: Memtable,
     /// How far each memtable is copied, the newest first.
-    points: [ArenaCursor; 2],
+    cursors: [ArenaCursor; 2],
 }
 
 impl RangeExtractor {
     pub(crate) fn new(memtables: &Memtables) -> Self {
-        Self { copy: Memtable::with_seed(memtables.active.seed()), points: Default::default() }
+        Self { copy: Memtable::with_seed(memtables.active.seed()), cursors: Default::default() }
     }
 
     /// The memory that a pin of these keys needs, about: that of a copy, or of the memtables if that is less.
@@ -49,7 +49,7 @@ impl RangeExtractor {
 
     /// Copies until the budget of bytes is used up. Returns whether the copy is complete.
     pub(crate) fn advance(&mut self, memtables: &Memtables, keys: &RangeSet, budget: &mut usize) -> bool {
-        for (table, point) in memtables.newest_first().zip(&mut self.points) {
+        for (table, point) in memtables.newest_first().zip(&mut self.cursors) {
             while *budget > 0
                 && let Some(place) = table.records.next_added(point)
             {

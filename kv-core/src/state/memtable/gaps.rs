@@ -10,7 +10,7 @@ use bytes::Bytes;
 /// Most gaps of a replica. The one that was used longest ago gives way.
 const GAPS_MAX: usize = 8;
 /// A gap of fewer tombstones saves little. Only the newest of those is kept, since the next walk may extend it.
-const TOMBSTONES_LEAST: usize = 64;
+const TOMBSTONES_MIN: usize = 64;
 
 /// The keys from `from` on and below `to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,11 +58,11 @@ impl Gaps {
                 new.to = (&new.to).max(&old.to).clone();
                 new.tombstones = new.tombstones.saturating_add(old.tombstones);
             }
-            !touches && old.tombstones >= TOMBSTONES_LEAST
+            !touches && old.tombstones >= TOMBSTONES_MIN
         });
 
         // A small gap pushes out no large one. It may exceed the bound, until the next call drops or extends it.
-        if self.0.len() == GAPS_MAX && new.tombstones >= TOMBSTONES_LEAST {
+        if self.0.len() == GAPS_MAX && new.tombstones >= TOMBSTONES_MIN {
             self.0.remove(0);
         }
         self.0.push(new);

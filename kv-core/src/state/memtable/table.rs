@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::arena::{Arena, RecordOffset, SHORT_BYTES_MAX};
+use super::arena::{Arena, INLINE_VALUE_BYTES_MAX, RecordOffset};
 
 /// Number of slots of the first index. It is a power of two, as all later sizes are.
 const SLOTS_MIN: usize = 16;
@@ -128,7 +128,7 @@ impl Memtable {
         let sample = self.slots.iter().filter_map(|slot| slot.place()).take(samples).map(|place| self.record(place));
         let mut sums = [0_usize; 2];
         for (key, value) in sample {
-            let is_long = value.is_some_and(|value| value.len() > SHORT_BYTES_MAX);
+            let is_long = value.is_some_and(|value| value.len() > INLINE_VALUE_BYTES_MAX);
             sums[usize::from(is_long)] += weigh(key, value);
         }
 

@@ -92,8 +92,8 @@ pub(crate) struct Memtables {
     frozen_order: KeyOrder,
     /// Records of the tree that the next entry reads. They are right until it is applied: a checkpoint changes only
     /// keys of the frozen memtable, which has none of these.
-    gathered: BTreeMap<RecordKey, Option<Bytes>>,
-    gathered_bytes: usize,
+    prefetched: BTreeMap<RecordKey, Option<Bytes>>,
+    prefetched_bytes: usize,
     /// Scans add to these, although they only read the state.
     pub(crate) gaps: RefCell<Gaps>,
 }
@@ -105,17 +105,17 @@ impl Memtables {
     }
 
     pub(crate) fn get(&self, tree: &Tree<'_>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.get_changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
+        self.get_changed(key).map_or_else(|| self.prefetched.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
     }
 
     /// The result of a lookup of this key, if that ends before the tree.
     pub(crate) fn get_in_memory(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        self.get_changed(key).or_else(|| self.gathered.get(key).cloned())
+        self.get_changed(key).or_else(|| self.prefetched.get(key).cloned())
     }
 
     /// Whether a lookup of this key ends before the tree.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
-        self.get_changed(key).is_some() || self.gathered.contains_key(key)
+        self.get_changed(key).is_some() || self.prefetched.contains_key(key)
     }
 
     /// See [`ShardState::prefetch`](crate::state::ShardState::prefetch).
@@ -125,18 +125,18 @@ impl Memtables {
         }
         let record = tree.get(key)?;
         let bytes = RECORD_COST_BYTES + key.len() + record.as_ref().map_or(0, Bytes::len);
-        if self.gathered_bytes + bytes > bytes_max {
+        if self.prefetched_bytes + bytes > bytes_max {
             return Ok(bytes);
         }
-        self.gathered_bytes += bytes;
-        self.gathered.insert(key.clone(), record);
+        self.prefetched_bytes += bytes;
+        self.prefetched.insert(key.clone(), record);
         Ok(0)
     }
 
     #[inline]
     pub(crate) fn clear_prefetched(&mut self) {
-        if self.gathered_bytes > 0 {
-            (self.gathered, self.gathered_bytes) = Default::default();
+        if self.prefetched_bytes > 0 {
+            (self.prefetched, self.prefetched_bytes) = Default::default();
         }
     }
 

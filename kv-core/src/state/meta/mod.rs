@@ -58,7 +58,7 @@ pub struct ClusterState {
     /// Splits that are under way, by the shard that is split.
     splits: BTreeMap<ShardId, Split>,
     /// Shards whose preferred leader an operator has chosen.
-    pub(super) chosen: BTreeSet<ShardId>,
+    pub(super) chosen_leaders: BTreeSet<ShardId>,
     pub(super) policy: Policy,
     last_node: NodeId,
     last_replica: ReplicaId,
@@ -73,7 +73,7 @@ pub struct ClusterState {
 struct ClusterRow {
     row: ShardRow,
     /// The index at which the group had the replicas of the row.
-    followed: LogIndex,
+    followed_index: LogIndex,
     plan: Option<Plan>,
 }
 
@@ -95,7 +95,7 @@ const KIND_USERS: u8 = 8;
 const KIND_AUDIT_EVENT: u8 = 9;
 const KIND_POLICY: u8 = 18;
 const KIND_HOST: u8 = 19;
-const KIND_CHOSEN: u8 = 20;
+const KIND_CHOSEN_LEADER: u8 = 20;
 
 /// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -145,17 +145,17 @@ impl ClusterState {
 
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
-                let followed = LogIndex(reader.varint()?);
+                let followed_index = LogIndex(reader.varint()?);
                 let plan = if reader.bool()? { Some(Plan::decode(&mut reader)?) } else { None };
                 if row.shard != ShardId(id) {
                     return Err(CodecError("a row under its own number"));
                 }
-                self.rows.insert(row.shard, ClusterRow { row, followed, plan });
+                self.rows.insert(row.shard, ClusterRow { row, followed_index, plan });
             }
 
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
             KIND_HOST => drop(self.hosts.0.insert(NodeId(id), NodeId(reader.varint()?))),
-            KIND_CHOSEN if reader.bool()? => drop(self.chosen.insert(ShardId(id))),
+            KIND_CHOSEN_LEADER if reader.bool()? => drop(self.chosen_leaders.insert(ShardId(id))),
             KIND_DOWNTIME => drop(self.downtimes.insert(NodeId(id), DowntimeHistory::decode(&mut reader)?)),
             KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
             _ => return Err(CodecError("a known record of the cluster")),
@@ -207,7 +207,7 @@ impl ClusterState {
         }
 
         for row in &map.shards {
-            let row = ClusterRow { row: row.clone(), followed: LogIndex(0), plan: None };
+            let row = ClusterRow { row: row.clone(), followed_index: LogIndex(0), plan: None };
             let highest = row.row.replicas.iter().map(|place| place.replica).max();
             self.last_replica = self.last_replica.max(highest.unwrap_or_default());
             changes.push(row.record());
@@ -387,7 +387,7 @@ impl ClusterRow {
     fn record(&self) -> (RecordKey, Option<Vec<u8>>) {
         let mut record = Vec::new();
         self.row.encode(&mut record);
-        put_varint(&mut record, self.followed.0);
+        put_varint(&mut record, self.followed_index.0);
         put_u8(&mut record, u8::from(self.plan.is_some()));
         if let Some(plan) = &self.plan {
             plan.encode(&mut record);

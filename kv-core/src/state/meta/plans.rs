@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Changes, ClusterState, KIND_CHOSEN, key};
+use super::{Changes, ClusterState, KIND_CHOSEN_LEADER, key};
 use crate::model::{
     command::NoChangeReason,
     configuration::REPLICAS_MAX,
@@ -96,20 +96,20 @@ impl ClusterState {
 
     /// Protects a shard's preferred leader from the planner. A move that is under way will bring another.
     pub(super) fn mark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
-        if self.rows.get(&shard).is_some_and(|row| row.plan.is_none()) && self.chosen.insert(shard) {
-            changes.push((key(KIND_CHOSEN, shard.0), Some(vec![1])));
+        if self.rows.get(&shard).is_some_and(|row| row.plan.is_none()) && self.chosen_leaders.insert(shard) {
+            changes.push((key(KIND_CHOSEN_LEADER, shard.0), Some(vec![1])));
         }
     }
 
     fn unmark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
-        if self.chosen.remove(&shard) {
-            changes.push((key(KIND_CHOSEN, shard.0), None));
+        if self.chosen_leaders.remove(&shard) {
+            changes.push((key(KIND_CHOSEN_LEADER, shard.0), None));
         }
     }
 
     /// Leaves all preferred leaders to the planner again.
     pub(super) fn unmark_all_chosen(&mut self, changes: &mut Changes) {
-        for shard in self.chosen.clone() {
+        for shard in self.chosen_leaders.clone() {
             self.unmark_chosen(shard, changes);
         }
     }
@@ -144,7 +144,7 @@ impl ClusterState {
 
         // Without a plan the row has nothing to follow. A report that comes late must not take the row back.
         let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
-        if index < row.followed || voters.is_empty() {
+        if index < row.followed_index || voters.is_empty() {
             return Ok(());
         }
 
@@ -157,7 +157,7 @@ impl ClusterState {
         // Until the group has noted this plan, its leader may still carry out an earlier one. So any known replica may
         // still turn up in the group, and none counts as removed.
         let is_noted = noted == number;
-        row.followed = index;
+        row.followed_index = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
 
         // The first replica is the preferred leader, so the order matters: that of the plan, then that of the row.

@@ -9,7 +9,7 @@ use super::{
     generations::GENERATIONS_MAX,
     header::{DROPPED_MAX, Footer, SplitChild, StateHeader, TERMS_MAX},
     keys::{
-        RecordKey, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS,
+        RecordKey, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS,
     },
 };
 use crate::model::{
@@ -93,13 +93,13 @@ pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
 #[must_use]
 pub fn commit_list_key(primary: Position, lock: LockId) -> RecordKey {
     let numbers = [primary.0, lock.position.0, lock.revision.0];
-    [SPACE_LISTED].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
+    [SPACE_COMMIT_LIST].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
 }
 
 /// The primary shard and the lock in such a record key; `None` if it is another.
 #[must_use]
 pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
-    let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
+    let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_COMMIT_LIST])?.as_chunks() else { return None };
     let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
     Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
 }

@@ -27,7 +27,7 @@ use crate::{
 const HEADER_SEED: u64 = 0x6b76_6865_6164_6572;
 
 /// A value of this length is hashed in place. For a shorter one, a copy costs less than the state of a streaming hash.
-const LONG_VALUE_BYTES: usize = 4 * 1024;
+const LARGE_VALUE_BYTES: usize = 4 * 1024;
 
 /// The sum over records, without the header.
 #[derive(Clone, Debug, Default)]
@@ -79,7 +79,7 @@ impl RecordSum {
     pub(crate) fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);
-        if value.len() < LONG_VALUE_BYTES {
+        if value.len() < LARGE_VALUE_BYTES {
             put_bytes(&mut self.buffer, value);
             return XxHash3_128::oneshot(&self.buffer);
         }
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_long_value_has_the_hash_of_its_encoded_record() {
-        for length in [LONG_VALUE_BYTES - 1, LONG_VALUE_BYTES, 65_537] {
+        for length in [LARGE_VALUE_BYTES - 1, LARGE_VALUE_BYTES, 65_537] {
             let value: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
             let mut record = Vec::new();
             put_bytes(&mut record, b"key");

@@ -22,7 +22,7 @@ pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys of locks.
 pub const SPACE_LOCKS: u8 = b'l';
 /// First byte of the record keys that list committed locks in their primary shard.
-pub const SPACE_LISTED: u8 = b'p';
+pub const SPACE_COMMIT_LIST: u8 = b'p';
 /// First byte of the record keys of node descriptions.
 pub const SPACE_NODES: u8 = b'm';
 /// First byte of the record keys of sessions.
@@ -34,7 +34,7 @@ pub const SPACE_CHILD_SESSIONS: u8 = b't';
 /// Whether a state keeps a record in memory, other than as a session.
 #[must_use]
 pub fn is_resident(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_LISTED)))
+    matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_COMMIT_LIST)))
 }
 
 /// The bytes that a record adds to the size of its shard. Only the entries of users count.

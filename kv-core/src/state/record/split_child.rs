@@ -23,7 +23,7 @@
 use super::{
     codec::{deadline_of_key, parse_commit_list_key, session_key},
     header::{SESSION_BITS, SplitChild, StateHeader},
-    keys::{RecordKey, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LISTED, SPACE_LOCKS},
+    keys::{RecordKey, SPACE_CHILD_SESSIONS, SPACE_COMMIT_LIST, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LOCKS},
 };
 use crate::{
     membership::bootstrap::configuration,
@@ -120,7 +120,7 @@ pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
-        (&SPACE_LISTED, _) => Some(parse_commit_list_key(key)?.0),
+        (&SPACE_COMMIT_LIST, _) => Some(parse_commit_list_key(key)?.0),
         _ => None,
     }
 }

@@ -121,7 +121,7 @@ pub(crate) struct Sessions {
     bytes: usize,
     bounds: SessionBounds,
     changed: BTreeSet<SessionId>,
-    gone: BTreeSet<SessionId>,
+    removed: BTreeSet<SessionId>,
 }
 
 /// A session, with its keys in the two maps.
@@ -280,7 +280,7 @@ impl Sessions {
         // The tombstones come first. The number of a dropped session may have been given again, and the later record
         // wins.
         let mut records: Vec<_> =
-            std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
+            std::mem::take(&mut self.removed).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {
             let slot = self.sessions.get_mut(&id).expect("a dropped session is removed from the changed ones");
             slot.is_changed = false;
@@ -356,7 +356,7 @@ impl Sessions {
         }
         self.bytes -= slot.session.bytes;
         self.changed.remove(&id);
-        self.gone.insert(id);
+        self.removed.insert(id);
         debug_assert!(!self.sessions.is_empty() || self.bytes == 0, "the last session takes the last bytes along");
     }
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use crate::model::types::Sequence;
 
 /// The capacity up to which no memory is released.
-const ROWS_KEPT: usize = 16;
+const RETAINED_CAPACITY: usize = 16;
 
 /// An ordered map from sequences to values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl<V> SequenceMap<V> {
     }
 
     fn shrink_capacity(&mut self) {
-        if self.rows.capacity() > ROWS_KEPT && self.rows.len() * 8 < self.rows.capacity() {
+        if self.rows.capacity() > RETAINED_CAPACITY && self.rows.len() * 8 < self.rows.capacity() {
             self.rows.shrink_to(self.rows.len() * 4);
         }
     }
@@ -159,7 +159,7 @@ mod tests {
         let mut map = SequenceMap::default();
         (0..1_024).for_each(|number| assert_eq!(map.insert(Sequence(number), ()), None));
         (0..1_023).for_each(|number| assert_eq!(map.pop_below(Sequence(number + 1)), Some(())));
-        assert!(map.rows.capacity() <= ROWS_KEPT, "there is room for {}", map.rows.capacity());
+        assert!(map.rows.capacity() <= RETAINED_CAPACITY, "there is room for {}", map.rows.capacity());
         assert_eq!(map.last(), Some(Sequence(1_023)));
     }
 }

@@ -181,7 +181,7 @@ fn deadlines_have_these_bytes() {
 fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
     let mut replica = raised();
     replica.apply(Term(1), &[Command::Time(LogTime(1)), timed(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)]);
-    let later = LogTime(2 * NOTE_MICROS);
+    let later = LogTime(2 * TIME_RECORD_INTERVAL_MICROS_MAX);
     assert_eq!(replica.state.due_keys(&Tree::new(&replica.store, REPLICA), later, 0).unwrap().rows, []);
     assert!(!replica.state.has_deadlines());
     assert!(!replica.state.is_time_record_due(later));

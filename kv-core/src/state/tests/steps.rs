@@ -16,7 +16,7 @@ use crate::{
     state::{
         record::codec::commit_list_key,
         sessions::SESSION_OPEN_MAX,
-        transactions::locks::{Intent, KeyLock, LISTED_MAX, LOCK_BYTES_MAX},
+        transactions::locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES_MAX},
     },
 };
 
@@ -87,7 +87,7 @@ fn a_primary_whose_list_is_full_aborts() {
     };
     let committed = (1..1_000)
         .take_while(|sequence| matches!(decide(*sequence), StepAnswer::Decided(Decision::Committed { .. }, _)));
-    assert_eq!(committed.count(), LISTED_MAX / 128);
+    assert_eq!(committed.count(), COMMIT_LIST_LOCKS_MAX / 128);
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes that a lock counts for beside its key and its value.
 pub const LOCK_BYTES: usize = 256;
 /// A primary shard aborts transactions while its list has so many locks.
-pub const LISTED_MAX: usize = 65_536;
+pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
 
 /// The lock of one key, which may be absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,7 +131,7 @@ pub(crate) struct Locks {
     by_key: BTreeMap<Bytes, KeyLock>,
     keys: BTreeMap<LockId, Bytes>,
     bytes: usize,
-    list: BTreeSet<(Position, LockId)>,
+    commit_list: BTreeSet<(Position, LockId)>,
 }
 
 impl Locks {
@@ -139,7 +139,7 @@ impl Locks {
     pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if key.first() != Some(&SPACE_LOCKS) {
             let listed = parse_commit_list_key(key).filter(|_| record.is_empty());
-            self.list.insert(listed.ok_or(CodecError("a lock of the list"))?);
+            self.commit_list.insert(listed.ok_or(CodecError("a lock of the list"))?);
             return Ok(());
         }
         let lock = KeyLock::decode(key.slice(1..), record)?;
@@ -156,7 +156,7 @@ impl Locks {
             self.keys.remove(&lock.id());
             self.bytes -= lock.bytes();
         } else if let Some(listed) = parse_commit_list_key(key) {
-            self.list.remove(&listed);
+            self.commit_list.remove(&listed);
         }
         debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
     }
@@ -165,7 +165,7 @@ impl Locks {
     pub(crate) fn forget_all(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
         let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
         gone.iter().for_each(|key| self.forget(key));
-        self.list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
+        self.commit_list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
     }
 
     /// The lock of a key.
@@ -231,7 +231,7 @@ impl Locks {
 
     /// The commit list: each lock with the position of its transaction's primary key.
     pub(crate) fn commit_list(&self) -> &BTreeSet<(Position, LockId)> {
-        &self.list
+        &self.commit_list
     }
 
     /// Locks a key. The lock in memory shares its bytes with its record, and not with the whole entry of the log.
@@ -255,14 +255,14 @@ impl Locks {
 
     /// Puts a lock on the commit list.
     pub(super) fn add_to_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
-        if self.list.insert((primary, lock)) {
+        if self.commit_list.insert((primary, lock)) {
             records.set(&commit_list_key(primary, lock), Some(&[]));
         }
     }
 
     /// Takes a lock off the commit list.
     pub(super) fn remove_from_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
-        if self.list.remove(&(primary, lock)) {
+        if self.commit_list.remove(&(primary, lock)) {
             records.set(&commit_list_key(primary, lock), None);
         }
     }

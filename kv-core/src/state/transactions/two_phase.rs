@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use super::locks::{Intent, KeyLock, LISTED_MAX, LOCK_BYTES, Locks};
+use super::locks::{COMMIT_LIST_LOCKS_MAX, Intent, KeyLock, LOCK_BYTES, Locks};
 use crate::{
     model::{
         command::{
@@ -159,7 +159,7 @@ impl Participant<'_> {
         // An outcome in the session stands, whether an earlier `Decide` or a `Resolve` has left it.
         let is_full = match self.sessions.answer(*stamp, at) {
             None if transaction.topic.is_some() && !self.writer.may_read_head() => true,
-            None => self.locks.commit_list().len() >= LISTED_MAX,
+            None => self.locks.commit_list().len() >= COMMIT_LIST_LOCKS_MAX,
             // A write would be refused, but other shards hold locks that wait for a decision. So the transaction is
             // aborted.
             Some(CommandOutcome::SessionFull) => true,

@@ -14,9 +14,9 @@ use super::{
 use crate::storage::span::{Span, StoreError};
 
 /// A cursor announces as many bytes as it has read, once these are so many. So a short scan reads nothing in vain.
-const AHEAD_BYTES_LEAST: usize = 8 * 1024;
+const READ_AHEAD_BYTES_MIN: usize = 8 * 1024;
 /// Most bytes that it announces at once.
-const AHEAD_BYTES_MAX: usize = 256 * 1024;
+const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) struct Cursor<'a, F, E> {
     read_extent: ReadExtent<'a, F, E>,
@@ -28,13 +28,13 @@ pub(super) struct Cursor<'a, F, E> {
     unread: Option<usize>,
     section: Section,
     /// The records of `section` that are left. The current one is the last.
-    left: Vec<Record>,
+    remaining: Vec<Record>,
     /// The bytes of records that it has read.
     pub(super) read_bytes: usize,
     /// The bytes that these take in the file.
     stored_bytes: usize,
     /// The value of `stored_bytes` at which it announces further reads.
-    announces_at: usize,
+    next_read_ahead_at: usize,
 }
 
 impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
@@ -51,10 +51,10 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             ahead,
             unread: None,
             section: Section::default(),
-            left: Vec::new(),
+            remaining: Vec::new(),
             read_bytes: 0,
             stored_bytes: 0,
-            announces_at: AHEAD_BYTES_LEAST,
+            next_read_ahead_at: READ_AHEAD_BYTES_MIN,
             read_extent,
         };
         cursor.advance()?;
@@ -65,7 +65,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
     pub(super) fn key(&self) -> Option<&[u8]> {
         match self.unread {
             Some(number) => Some(self.file.index.first_key(self.file.index.place(number))),
-            None => self.left.last().map(|record| self.section.key(record)),
+            None => self.remaining.last().map(|record| self.section.key(record)),
         }
     }
 
@@ -75,7 +75,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             self.read(number)?;
         }
         let lacks = || StoreError(format!("{} lacks a key of its index", self.file.file.path()));
-        let record = self.left.last().ok_or_else(lacks)?;
+        let record = self.remaining.last().ok_or_else(lacks)?;
         if self.span.shares_buffers {
             return Ok(self.section.share(record));
         }
@@ -85,7 +85,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
     /// Goes to the next record.
     pub(super) fn advance(&mut self) -> Result<(), E> {
         self.unread = None;
-        self.left.pop();
+        self.remaining.pop();
         while self.key().is_none() {
             let Some(number) = (if self.span.reverse { self.ahead.next_back() } else { self.ahead.next() }) else {
                 break;
@@ -107,13 +107,13 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         let mut extent = self.file.extent(number);
 
         // The read-ahead grows with the bytes that the scan has read, so a short scan fetches little in vain.
-        if self.stored_bytes >= self.announces_at && !self.ahead.is_empty() {
-            let count = self.stored_bytes.min(AHEAD_BYTES_MAX);
-            self.announces_at = self.stored_bytes + count;
+        if self.stored_bytes >= self.next_read_ahead_at && !self.ahead.is_empty() {
+            let count = self.stored_bytes.min(READ_AHEAD_BYTES_MAX);
+            self.next_read_ahead_at = self.stored_bytes + count;
             let begin = extent.offset;
             let end = extent.offset + extent.bytes as u64;
             let count = count as u64;
-            extent.ahead = if self.span.reverse { begin.saturating_sub(count)..end } else { begin..end + count };
+            extent.read_ahead = if self.span.reverse { begin.saturating_sub(count)..end } else { begin..end + count };
         }
 
         self.section = self.file.check(number, (self.read_extent)(&self.file.file, &extent)?)?;
@@ -123,13 +123,13 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         for record in self.section.records() {
             let record = record.map_err(undecodable)?;
             if self.is_within(self.section.key(&record)) {
-                self.left.push(record);
+                self.remaining.push(record);
             }
         }
 
         // Records are popped from the end, so the next one in the scan's direction must be the last.
         if !self.span.reverse {
-            self.left.reverse();
+            self.remaining.reverse();
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ pub struct Extent {
     /// Whether the section has one record only.
     pub is_one_record: bool,
     /// The bytes that a scan expects to read next; mostly none.
-    pub(super) ahead: Range<u64>,
+    pub(super) read_ahead: Range<u64>,
 }
 
 impl Extent {
@@ -61,8 +61,8 @@ pub trait OpenFile {
     /// # Errors
     /// As [`OpenFile::read_at`] and [`OpenFile::decompress`].
     fn read(&self, extent: &Extent) -> Result<Bytes, StoreError> {
-        if !extent.ahead.is_empty() {
-            self.read_ahead(extent.ahead.clone());
+        if !extent.read_ahead.is_empty() {
+            self.read_ahead(extent.read_ahead.clone());
         }
         self.decompress(extent, self.read_at(extent.offset, extent.bytes)?)
     }
@@ -107,7 +107,7 @@ impl<F: OpenFile> IndexedFile<F> {
             bytes: place.bytes as usize,
             record_bytes: self.index.record_bytes(place) as usize,
             is_one_record: place.is_single,
-            ahead: 0..0,
+            read_ahead: 0..0,
         }
     }
 

@@ -118,7 +118,7 @@ pub struct Log<D> {
     spares: VecDeque<SegmentNumber>,
     block: BlockBuffer,
     /// A buffer for tables and ends of segments, used while `block` has a batch.
-    block_between: BlockBuffer,
+    control_block: BlockBuffer,
     scratch: Vec<u8>,
     failed: bool,
 }
@@ -130,7 +130,7 @@ struct Tail {
     offset: usize,
     number: u32,
     /// The CRC of the previous block.
-    chain: u32,
+    previous_crc: u32,
     /// The level that a build needs to read the log up to here.
     level: Level,
 }
@@ -161,7 +161,7 @@ impl<D: LogDisk> Log<D> {
 
         let first = SegmentNumber(1);
         disk.create(first, settings.segment_bytes as u64)?;
-        let tail = Tail { segment: first, offset: 0, number: 1, chain: 0, level: Level::FIRST };
+        let tail = Tail { segment: first, offset: 0, number: 1, previous_crc: 0, level: Level::FIRST };
         let mut log = Self::new(disk, settings, ShardTable::default(), first, tail, VecDeque::new());
         log.write_table()?;
         log.disk.sync_directory()?;
@@ -183,7 +183,7 @@ impl<D: LogDisk> Log<D> {
             segment: recovery.current,
             offset: recovery.offset,
             number: recovery.number,
-            chain: recovery.chain,
+            previous_crc: recovery.previous_crc,
             level: recovery.level,
         };
         let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, tail, recovery.spares);
@@ -318,10 +318,10 @@ impl<D: LogDisk> Log<D> {
         spares: VecDeque<SegmentNumber>,
     ) -> Self {
         let block = BlockBuffer::default();
-        let block_between = BlockBuffer::default();
+        let control_block = BlockBuffer::default();
         let scratch = Vec::new();
         let mut log =
-            Self { disk, settings, table, oldest, tail, spares, block, block_between, scratch, failed: false };
+            Self { disk, settings, table, oldest, tail, spares, block, control_block, scratch, failed: false };
         log.encode_table();
         log
     }
@@ -341,7 +341,7 @@ impl<D: LogDisk> Log<D> {
     fn rotate(&mut self) -> Result<(), LogError> {
         // A batch that would not fit into a fresh segment either is refused before anything is written.
         self.encode_table();
-        let needed = self.block_between.block_bytes() + self.block.block_bytes() + CLOSE_BYTES;
+        let needed = self.control_block.block_bytes() + self.block.block_bytes() + CLOSE_BYTES;
         if needed > self.settings.segment_bytes {
             let segment_bytes = self.settings.segment_bytes;
             return Err(LogError::Refused(format!("table and batch take {needed} bytes of {segment_bytes}")));
@@ -349,10 +349,10 @@ impl<D: LogDisk> Log<D> {
 
         // The next segment must exist before the closing block names it, or recovery would report it as missing.
         self.make_next()?;
-        self.block_between.clear();
-        self.block_between.put(&close_payload(self.tail.segment));
+        self.control_block.clear();
+        self.control_block.put(&close_payload(self.tail.segment));
         let oldest = self.oldest_kept();
-        self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
+        self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Close, oldest)?;
 
         // The closing block has overwritten the table in their shared buffer, so the table is encoded again.
         let next = self.spares.pop_front().expect("a segment was prepared above");
@@ -365,14 +365,14 @@ impl<D: LogDisk> Log<D> {
     fn encode_table(&mut self) {
         self.scratch.clear();
         self.table.encode(&mut self.scratch);
-        self.block_between.clear();
-        self.block_between.put(&self.scratch);
+        self.control_block.clear();
+        self.control_block.put(&self.scratch);
     }
 
     /// Begins the segment with the table that has been encoded.
     fn write_table(&mut self) -> Result<(), LogError> {
         let oldest = self.oldest_kept();
-        self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Table, oldest)
+        self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Table, oldest)
     }
 
     /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
@@ -461,13 +461,13 @@ impl Tail {
         assert_eq!(kind == BlockKind::Table, self.number == 1, "a segment begins with the table, and has no other");
         assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = SectorStamp { epoch: self.segment, number: self.number };
-        let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
+        let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.previous_crc);
         disk.write(self.segment, self.offset as u64, bytes)?;
         // Recovery relies on this sync: only the last block of a log can be torn.
         disk.sync(self.segment)?;
         self.offset += bytes.len();
         self.number += 1;
-        self.chain = crc;
+        self.previous_crc = crc;
         Ok(())
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct Recovery {
     /// The number of the next block there.
     pub(crate) number: u32,
     /// The CRC of the last block.
-    pub(crate) chain: u32,
+    pub(crate) previous_crc: u32,
     /// The level that a build needs to read the log.
     pub(crate) level: Level,
     /// The newest level that this build reads.
@@ -70,7 +70,7 @@ pub(crate) struct Recovery {
     unfinished: Vec<SegmentNumber>,
     entries: BTreeMap<ShardId, Entries>,
     /// The oldest segment that must exist, according to the last block.
-    oldest_stated: SegmentNumber,
+    oldest_required: SegmentNumber,
     pass: Pass,
 }
 
@@ -177,7 +177,7 @@ impl Recovery {
             current: oldest,
             offset: 0,
             number: 1,
-            chain: 0,
+            previous_crc: 0,
             level: Level::FIRST,
             level_max,
             last_block: (oldest, 0),
@@ -185,7 +185,7 @@ impl Recovery {
             spares: VecDeque::new(),
             unfinished: Vec::new(),
             entries: BTreeMap::new(),
-            oldest_stated: oldest,
+            oldest_required: oldest,
             pass,
         }
     }
@@ -262,7 +262,7 @@ impl Recovery {
     fn read_good_block(&mut self, block: &[u8], header: &Header) -> Result<bool, LogError> {
         // The log's first block has no predecessor on the disk, so the check of the chain begins with the second.
         let first_of_log = self.current == self.oldest && self.number == 1;
-        if !first_of_log && header.previous != self.chain {
+        if !first_of_log && header.previous != self.previous_crc {
             return Err(self.corrupt("a block does not follow the one before it"));
         }
         if header.oldest > self.current {
@@ -273,8 +273,8 @@ impl Recovery {
         }
 
         self.level = header.level;
-        self.chain = header.crc;
-        self.oldest_stated = header.oldest;
+        self.previous_crc = header.crc;
+        self.oldest_required = header.oldest;
 
         let payload = block::payload(block, header);
         match (header.kind, self.number) {
@@ -421,8 +421,8 @@ impl Recovery {
 
         // The last block names the oldest segment that must exist. Still older ones do no harm: the process stopped
         // before it had recycled them.
-        if self.oldest_stated < self.oldest {
-            return Err(LogError::corrupt(self.oldest_stated, 0, "the segment is missing"));
+        if self.oldest_required < self.oldest {
+            return Err(LogError::corrupt(self.oldest_required, 0, "the segment is missing"));
         }
 
         let mut shards = BTreeMap::new();

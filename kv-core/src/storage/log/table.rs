@@ -46,7 +46,7 @@ pub(crate) struct Row {
     pub(crate) last: LogIndex,
     /// Segments with live entries (above the boundary and not overwritten), each with the index of its last live entry;
     /// both ascending. Not part of the table on disk: recovery computes it again.
-    held: VecDeque<(SegmentNumber, LogIndex)>,
+    live_segments: VecDeque<(SegmentNumber, LogIndex)>,
 }
 
 impl ShardTable {
@@ -77,13 +77,13 @@ impl ShardTable {
 
     /// Shards with live entries in the segment, which must be the oldest.
     pub(crate) fn shards_with_entries_in(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
-        let holds = move |row: &Row| row.held.front().is_some_and(|(segment, _)| *segment <= oldest);
+        let holds = move |row: &Row| row.live_segments.front().is_some_and(|(segment, _)| *segment <= oldest);
         self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
     }
 
     /// The lowest segment that holds a live entry.
     pub(crate) fn oldest_live_segment(&self) -> Option<SegmentNumber> {
-        self.rows.values().filter_map(|row| row.held.front()).map(|(segment, _)| *segment).min()
+        self.rows.values().filter_map(|row| row.live_segments.front()).map(|(segment, _)| *segment).min()
     }
 
     /// Whether both tables have the same content on disk.
@@ -114,7 +114,8 @@ impl ShardTable {
             let last = boundary.index;
             let hard_state = *hard_state;
             let boundary = boundary.clone();
-            let row = Row { replica: *replica, hard_state, boundary, install: None, last, held: VecDeque::new() };
+            let row =
+                Row { replica: *replica, hard_state, boundary, install: None, last, live_segments: VecDeque::new() };
             self.rows.insert(shard, row);
             return Ok(());
         }
@@ -173,7 +174,7 @@ impl ShardTable {
                 boundary: read_boundary(&mut reader)?,
                 last: LogIndex(reader.varint()?),
                 install: if reader.bool()? { Some(read_install(&mut reader)?) } else { None },
-                held: VecDeque::new(),
+                live_segments: VecDeque::new(),
             };
             if row.last < row.boundary.index || row.hard_state.commit > row.last {
                 return Err(CodecError("a last entry at or above boundary and commit index"));
@@ -199,24 +200,24 @@ impl Row {
         }
 
         // Overwritten entries are no longer live, in whatever segment they are.
-        while let Some((held, last)) = self.held.pop_back() {
+        while let Some((held, last)) = self.live_segments.pop_back() {
             point!(OverwroteAcrossSegments if last >= index && held < segment);
             if last < index {
-                self.held.push_back((held, last));
+                self.live_segments.push_back((held, last));
                 break;
             }
 
             // The segment stays held if it also has live entries below the overwritten ones.
-            let below = self.held.back().map_or(self.boundary.index, |(_, last)| *last);
+            let below = self.live_segments.back().map_or(self.boundary.index, |(_, last)| *last);
             if below.0 < index.0 - 1 {
-                self.held.push_back((held, LogIndex(index.0 - 1)));
+                self.live_segments.push_back((held, LogIndex(index.0 - 1)));
                 break;
             }
         }
 
-        match self.held.back_mut() {
+        match self.live_segments.back_mut() {
             Some((held, last)) if *held == segment => *last = index,
-            _ => self.held.push_back((segment, index)),
+            _ => self.live_segments.push_back((segment, index)),
         }
         self.last = index;
         self.assert_live_segments();
@@ -248,8 +249,8 @@ impl Row {
             self.install = None;
         }
 
-        while self.held.front().is_some_and(|(_, last)| *last <= new.index) {
-            self.held.pop_front();
+        while self.live_segments.front().is_some_and(|(_, last)| *last <= new.index) {
+            self.live_segments.pop_front();
         }
         self.boundary = new.clone();
         self.assert_live_segments();
@@ -258,9 +259,12 @@ impl Row {
 
     /// Checks in debug builds that `held` keeps exactly the segments with live entries from being recycled.
     fn assert_live_segments(&self) {
-        assert!(self.held.back().is_none_or(|(_, last)| *last == self.last), "the last entry holds its segment");
+        assert!(
+            self.live_segments.back().is_none_or(|(_, last)| *last == self.last),
+            "the last entry holds its segment"
+        );
         debug_assert!(
-            self.held.front().is_none_or(|(_, last)| *last > self.boundary.index),
+            self.live_segments.front().is_none_or(|(_, last)| *last > self.boundary.index),
             "no entry that was given up holds a segment"
         );
     }
@@ -273,7 +277,7 @@ impl Row {
         self.boundary = Boundary { index, term, configuration };
         self.install = Some(install.clone());
         self.last = index;
-        self.held.clear();
+        self.live_segments.clear();
         Ok(())
     }
 }

@@ -45,7 +45,7 @@ pub struct RaftMessage {
     /// The candidate's priority.
     pub priority: i64,
     /// Whether this append takes the bulk connection however short it is. Only the sender needs that, so it is not sent.
-    pub follows_long_append: bool,
+    pub follows_large_append: bool,
 }
 
 impl RaftMessage {
@@ -92,7 +92,7 @@ impl Heartbeat {
             reject: false,
             reject_hint: LogIndex(0),
             priority: 0,
-            follows_long_append: false,
+            follows_large_append: false,
         } = message
         else {
             return None;
@@ -127,7 +127,7 @@ impl From<Heartbeat> for RaftMessage {
             reject_hint: LogIndex(0),
             context: Bytes::new(),
             priority: 0,
-            follows_long_append: false,
+            follows_large_append: false,
         }
     }
 }

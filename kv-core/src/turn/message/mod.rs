@@ -248,7 +248,7 @@ pub const LEADERSHIPS_MAX: usize = 4_096;
 pub struct MarkReport {
     /// Grows with each report of one start of a node, so that older reports can be ignored.
     pub number: u64,
-    /// Its newest durable checkpoints, ascending by index; at most [`MARKS_TOLD_MAX`].
+    /// Its newest durable checkpoints, ascending by index; at most [`REPORTED_MARKS_MAX`].
     pub checkpoints: Vec<MarkDigest>,
     /// The last mark that it skipped because it was too busy; 0 for none.
     pub skipped: LogIndex,
@@ -279,7 +279,7 @@ pub struct MarkDigest {
 }
 
 /// Most checkpoints in a [`MarkReport`]. A longer one is refused.
-pub const MARKS_TOLD_MAX: usize = 8;
+pub const REPORTED_MARKS_MAX: usize = 8;
 
 /// The file number of a [`PeerMessage::SnapshotWant`] that requests no data, and only keeps the stream alive.
 pub const KEEP_STREAM: u32 = u32::MAX;
@@ -307,7 +307,7 @@ impl PeerMessage {
     #[must_use]
     pub fn lane(&self) -> Lane {
         match self {
-            Self::Raft { message, .. } if message.follows_long_append => Lane::Bulk,
+            Self::Raft { message, .. } if message.follows_large_append => Lane::Bulk,
             Self::Raft { message, .. } if message.payload_bytes() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
             Self::Step { .. } | Self::StepAnswer { .. } | Self::Cut(_)
                 if self.estimated_bytes() > MAIN_LANE_BYTES_MAX =>
@@ -365,8 +365,8 @@ impl PeerMessage {
             Self::Raft { message, .. } => message.payload_bytes(),
             Self::SnapshotChunk { bytes, .. } => bytes.len(),
             Self::SnapshotOffer { manifest, message, .. } => {
-                let beside = size_of::<RaftMessage>() + size_of::<SnapshotMark>();
-                64 * manifest.files.len() + message.as_ref().map_or(0, |message| beside + message.payload_bytes())
+                let extra_bytes = size_of::<RaftMessage>() + size_of::<SnapshotMark>();
+                64 * manifest.files.len() + message.as_ref().map_or(0, |message| extra_bytes + message.payload_bytes())
             }
             Self::Marks { report, .. } => 32 * report.checkpoints.len(),
             Self::LeadershipAsk { leaderships, .. } => 16 * leaderships.len(),

@@ -48,7 +48,7 @@ pub(crate) struct Gateway {
     scans: Arc<ScanDriver>,
     watches: Arc<WatchDriver>,
     layouts: Arc<LayoutCache>,
-    is_here_only: bool,
+    is_local_only: bool,
 }
 
 impl Gateway {
@@ -63,13 +63,13 @@ impl Gateway {
             scans,
             watches,
             layouts: Arc::default(),
-            is_here_only: false,
+            is_local_only: false,
         }
     }
 
     /// The same, but only replicas of this node answer calls and scans.
     pub(crate) fn local_only(self) -> Self {
-        Self { is_here_only: true, ..self }
+        Self { is_local_only: true, ..self }
     }
 
     /// Runs a single call, and counts it in the metrics. The result has the operation's kind.
@@ -83,12 +83,13 @@ impl Gateway {
         let counted = self.shared.metrics.requests.call(method);
         #[cfg(feature = "traces")]
         if traces::Trace::current().is_some() {
-            let routed = Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call);
+            let routed =
+                Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call);
             let name = (method.label(), opentelemetry::trace::SpanKind::Server);
             return counted.finish(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
         }
         counted.finish(
-            Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call).await,
+            Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call).await,
         )
     }
 

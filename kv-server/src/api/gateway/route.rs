@@ -36,7 +36,7 @@ pub(super) struct Route<'a> {
     pub(super) shared: &'a Arc<Shared>,
     pub(super) forwarder: &'a Forwarder,
     pub(super) deadline: Time,
-    pub(super) is_here_only: bool,
+    pub(super) is_local_only: bool,
     pub(super) user: UserId,
 }
 
@@ -71,10 +71,10 @@ impl<'a> Route<'a> {
         shared: &'a Arc<Shared>,
         forwarder: &'a Forwarder,
         timeout: Duration,
-        is_here_only: bool,
+        is_local_only: bool,
     ) -> Self {
         let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
-        Self { shared, user: UserId::NOBODY, forwarder, deadline, is_here_only }
+        Self { shared, user: UserId::NOBODY, forwarder, deadline, is_local_only }
     }
 
     /// Admits and runs a single call. The result has the operation's kind.
@@ -140,7 +140,7 @@ impl<'a> Route<'a> {
         let kind = kind_of(operation);
         let first = self.preferred_node(key, kind)?;
         let mut relay =
-            Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).with_leader_hint(first);
+            Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_local_only).with_leader_hint(first);
         let mut call = Cow::Borrowed(call);
         let mut operation = Cow::Borrowed(operation);
 

@@ -41,7 +41,7 @@ use super::{Gateway, reader::wait_for_revocation, route::Route};
 use crate::{
     access::{Admission, Caller},
     convert::read_bytes,
-    net::limits::{connection_state::UnreadCharge, memory::SHORT_BYTES, permit_queue::QueuePermit},
+    net::limits::{connection_state::UnreadCharge, memory::SMALL_VALUE_BYTES, permit_queue::QueuePermit},
     shared::clients::TOPIC_READERS_MAX,
     support::{locks::lock, stop::stopping},
 };
@@ -51,11 +51,11 @@ const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// All subscriptions together read ahead about one part in so many of the memory for clients.
 const READ_AHEAD_DIVISOR: usize = 8;
 /// Longest silence of a subscription. Proxies end idle streams, and only a write shows that a caller has vanished.
-const BEAT: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause that is advised at a full topic, and when all permits are taken.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// An item of a subscription, and the position behind it. The first has only its position, as has one after each [`BEAT`].
+/// An item of a subscription, and the position behind it. The first has only its position, as has one after each [`KEEPALIVE_INTERVAL`].
 pub(crate) type SubscriptionItem = (Option<Received>, String);
 
 impl Gateway {
@@ -232,7 +232,7 @@ impl Subscription {
         tokio::select! {
             biased;
             error = &mut self.ended => Err(error.into()),
-            next = timeout(BEAT, next) => next.ok().map(|next| next.unwrap_or_else(|| Err(stopping().into()))).transpose(),
+            next = timeout(KEEPALIVE_INTERVAL, next) => next.ok().map(|next| next.unwrap_or_else(|| Err(stopping().into()))).transpose(),
         }
     }
 }
@@ -255,7 +255,7 @@ impl GatewayRelay {
             // Most waits end by being dropped, which the metrics would count as a failure.
             Operation::AwaitMessages(_) => {
                 let wait =
-                    Route::new(&gateway.shared, &gateway.waits, time, gateway.is_here_only).call(&self.caller, call);
+                    Route::new(&gateway.shared, &gateway.waits, time, gateway.is_local_only).call(&self.caller, call);
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
             // This ends a claim that waits. One that has its offsets still reads their messages.
@@ -276,14 +276,14 @@ impl GatewayRelay {
     fn is_too_large_for_claim(&self, bytes: usize) -> bool {
         let memory = &self.gateway.shared.clients.memory;
         self.reader.as_ref().is_some_and(|reader| reader.is_claim)
-            && (memory.is_tight_for(bytes) || (bytes >= SHORT_BYTES && memory.is_near_limit_with(bytes)))
+            && (memory.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && memory.is_near_limit_with(bytes)))
     }
 
     /// The user's limit refuses a request at its first operation, and slows the later ones down. Otherwise a request with
     /// more operations than the limit allows in a second could never succeed.
     fn backoff_after(&self, error: &Error) -> Option<Duration> {
-        let is_put_off = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
-        let millis = error.retry_after_ms().filter(|_| is_put_off && self.has_begun.load(Ordering::Relaxed))?;
+        let is_deferred = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
+        let millis = error.retry_after_ms().filter(|_| is_deferred && self.has_begun.load(Ordering::Relaxed))?;
         Some(Duration::from_millis(millis.clamp(20, RETRY_MILLIS)))
     }
 }
@@ -311,7 +311,7 @@ impl Relay for GatewayRelay {
                             // Claims that hold part of their batch would wait for each other. Every claim holds
                             // a few bytes of metadata.
                             let holds_messages =
-                                self.reader.iter().any(|reader| lock(&reader.unread).bytes() >= SHORT_BYTES);
+                                self.reader.iter().any(|reader| lock(&reader.unread).bytes() >= SMALL_VALUE_BYTES);
                             if holds_messages || Instant::now() + time / 4 >= end {
                                 let message = "the node holds too many long answers; claim again";
                                 return Err(Error::overloaded(message, RETRY_MILLIS));

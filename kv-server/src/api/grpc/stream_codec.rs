@@ -16,7 +16,7 @@ use tonic::{
 /// Initial capacity of each buffer.
 const BUFFER_BYTES: usize = 128;
 /// Responses that are ready are sent together, until they reach this size.
-pub(super) const PIECE_BYTES: usize = 32 * 1024;
+pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Encodes responses of type `A`, and decodes requests of type `Q`.
 pub(super) struct StreamCodec<A, Q>(PhantomData<fn(A) -> Q>);
@@ -54,7 +54,7 @@ impl<A: Message, Q> Encoder for StreamCodec<A, Q> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, PIECE_BYTES)
+        BufferSettings::new(BUFFER_BYTES, CHUNK_BYTES)
     }
 }
 
@@ -67,6 +67,6 @@ impl<A, Q: Frame> Decoder for StreamCodec<A, Q> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, PIECE_BYTES)
+        BufferSettings::new(BUFFER_BYTES, CHUNK_BYTES)
     }
 }

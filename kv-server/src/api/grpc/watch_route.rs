@@ -28,7 +28,7 @@ use tonic::{
 use super::{
     kv::KvService,
     kv_watch::WatchStream,
-    stream_codec::{PIECE_BYTES, StreamCodec},
+    stream_codec::{CHUNK_BYTES, StreamCodec},
 };
 use crate::net::accept::call_accounting::{PREFIX_BYTES, Route};
 
@@ -86,7 +86,7 @@ impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Bod
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut piece = Vec::new();
         while let Self::Open(responses) = &mut *self
-            && piece.len() < PIECE_BYTES
+            && piece.len() < CHUNK_BYTES
             && let Poll::Ready(next) = responses.poll_next_unpin(context)
         {
             let next = next.unwrap_or_else(|| Err(Status::ok("")));
@@ -154,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn all_responses_come_before_the_status() {
         let response = |id, bytes| Ok(v1::WatchResponse { id, token: vec![7; bytes].into(), ..Default::default() });
-        let some = || vec![response(0, 0), response(1, 2 * PIECE_BYTES), response(2, 10)];
+        let some = || vec![response(0, 0), response(1, 2 * CHUNK_BYTES), response(2, 10)];
         assert_eq!(received(some()).await, (vec![0, 1, 2], Code::Ok));
         for (last, code) in
             [(Err(Status::unavailable("stops")), Code::Unavailable), (response(3, MESSAGE_BYTES_MAX), Code::OutOfRange)]

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Headers of every answer under `/v1/`.
-const PROTECTIONS: [(&str, &str); 5] = [
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
     ("content-security-policy", "sandbox"),
     ("cross-origin-resource-policy", "same-origin"),
@@ -38,12 +38,12 @@ const PROTECTIONS: [(&str, &str); 5] = [
     ("vary", "origin"),
 ];
 /// Further headers for a configured origin. Its credentials are the user's certificate.
-const SHARING: [(&str, &str); 2] = [
+const CORS_HEADERS: [(&str, &str); 2] = [
     ("access-control-allow-credentials", "true"),
     ("access-control-expose-headers", "etag, retry-after, kv-age-ms, kv-ttl-ms"),
 ];
 /// The answer to a preflight of a configured origin.
-const PREFLIGHT: [(&str, &str); 3] = [
+const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, HEAD, PUT, POST, PATCH, DELETE"),
     (
         "access-control-allow-headers",
@@ -78,12 +78,12 @@ pub(super) async fn enforce_origin_policy(
     let is_preflight =
         request.method() == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (mut response, origin) = match judged {
-        Ok(Some(origin)) if is_preflight => ((StatusCode::NO_CONTENT, PREFLIGHT).into_response(), Some(origin)),
+        Ok(Some(origin)) if is_preflight => ((StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(), Some(origin)),
         Ok(origin) => (Problem::replace_denial_body(next.run(request).await), origin),
         Err(error) => (Problem::from(error).into_response(), None),
     };
     let headers = response.headers_mut();
-    for (name, value) in PROTECTIONS.into_iter().chain(SHARING.into_iter().filter(|_| origin.is_some())) {
+    for (name, value) in SECURITY_HEADERS.into_iter().chain(CORS_HEADERS.into_iter().filter(|_| origin.is_some())) {
         headers.insert(name, HeaderValue::from_static(value));
     }
     headers.extend(origin.map(|origin| (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin)));

@@ -43,7 +43,7 @@ use super::{
 use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop::stopping};
 
 /// A piece of the stream ends with the event that reaches so many bytes.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Longest id, unless the caller wants all in full. nginx refuses a header line of 8 KiB.
 const ID_CHARS_MAX: usize = 8_000;
 /// The id in place of a longer one. No token is so short.
@@ -123,7 +123,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         id_bytes: 0,
         token,
         events,
-        passed: None,
+        written_token: None,
         rest: None,
     };
 
@@ -160,7 +160,7 @@ struct EventWriter {
     /// Its events that are not written yet.
     events: VecDeque<v1::Event>,
     /// The token of the response before, moved behind the events that are written; `None` if no event needs it.
-    passed: Option<WatchToken>,
+    written_token: Option<WatchToken>,
     /// The rest of a long value that is being written, and the end of its event.
     rest: Option<(Bytes, String)>,
 }
@@ -183,7 +183,7 @@ impl EventWriter {
             charge(&self.shared, &self.caller, std::mem::take(&mut self.id_bytes)).await;
         }
         if let Some((mut text, end)) = self.rest.take() {
-            let piece = json::take_escaped(&mut text, PIECE_BYTES);
+            let piece = json::take_escaped(&mut text, CHUNK_BYTES);
             if text.is_empty() {
                 return Ok(piece + &end);
             }
@@ -202,7 +202,7 @@ impl EventWriter {
     fn begin_response(&mut self, response: v1::WatchResponse) -> Result<String, Error> {
         let news = response.news();
         let before = std::mem::replace(&mut self.token, response.token);
-        self.passed = (response.events.len() > 1).then(|| WatchToken::decode(&before)).transpose()?;
+        self.written_token = (response.events.len() > 1).then(|| WatchToken::decode(&before)).transpose()?;
         self.events = response.events.into();
         let name = match news {
             _ if !self.events.is_empty() => return self.write_chunk(),
@@ -218,7 +218,7 @@ impl EventWriter {
     /// Writes the next events.
     fn write_chunk(&mut self) -> Result<String, Error> {
         let mut piece = String::new();
-        while piece.len() < PIECE_BYTES
+        while piece.len() < CHUNK_BYTES
             && let Some(event) = self.events.pop_front()
         {
             let (name, kind, exists) = match event.kind() {
@@ -229,7 +229,7 @@ impl EventWriter {
                 v1::EventKind::Unspecified => return Err(unexpected()),
             };
 
-            let token = match &mut self.passed {
+            let token = match &mut self.written_token {
                 Some(passed) if !self.events.is_empty() => {
                     let key = Key::new(event.key.clone())?;
                     let value = Value::default();
@@ -249,7 +249,7 @@ impl EventWriter {
 
             let value = (exists && !self.keys_only).then_some(&event.value[..]);
             let entry = json::Entry { key: &event.key, value, revision: event.revision, ttl_ms: None };
-            if value.is_some_and(|value| value.len() > PIECE_BYTES && str::from_utf8(value).is_ok()) {
+            if value.is_some_and(|value| value.len() > CHUNK_BYTES && str::from_utf8(value).is_ok()) {
                 let (before, behind) = json::split_at_value(entry);
                 self.rest = Some((event.value, format!("{behind}id: {id}\n\n")));
                 return Ok(format!("{piece}event: {name}\ndata: {before}"));

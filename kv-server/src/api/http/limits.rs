@@ -37,7 +37,7 @@ use tokio::{
 use super::problem::Problem;
 use crate::net::limits::{
     connection_state::{ConnectionState, OpenCall},
-    memory::{PortMemory, SHORT_BYTES, no_memory_for_request},
+    memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
 };
 
 /// An eighth of the port is for health checks, and another for short requests, but at most so many connections.
@@ -198,7 +198,7 @@ impl Slot {
                     return Err(too_long());
                 }
 
-                has_memory = has_memory && (bytes < SHORT_BYTES || self.reserve_body_memory(length).await);
+                has_memory = has_memory && (bytes < SMALL_VALUE_BYTES || self.reserve_body_memory(length).await);
                 if has_memory && bytes <= VALUE_BYTES_MAX {
                     value.extend_from_slice(&piece);
                     self.count_body(bytes);

@@ -59,23 +59,23 @@ struct RenderedMetrics {
     /// When the report for the text was requested; `None` before the first text.
     as_of: Option<Instant>,
     /// Start of the second in which `times` are counted.
-    since: Instant,
-    times: u32,
+    window_start: Instant,
+    render_count: u32,
 }
 
 impl RenderedMetrics {
     fn empty() -> Self {
-        Self { text: Bytes::new(), as_of: None, since: Instant::now(), times: 0 }
+        Self { text: Bytes::new(), as_of: None, window_start: Instant::now(), render_count: 0 }
     }
 
     /// Whether the metrics may be rendered once more.
     fn may_render(&mut self, now: Instant) -> bool {
-        if now.duration_since(self.since) >= Duration::from_secs(1) {
-            self.since = now;
-            self.times = 0;
+        if now.duration_since(self.window_start) >= Duration::from_secs(1) {
+            self.window_start = now;
+            self.render_count = 0;
         }
-        self.times += 1;
-        self.times <= METRICS_PER_SECOND_MAX
+        self.render_count += 1;
+        self.render_count <= METRICS_PER_SECOND_MAX
     }
 }
 
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn metrics_are_rendered_at_a_limited_rate() {
         let mut rendered = RenderedMetrics::empty();
-        let mut now = rendered.since;
+        let mut now = rendered.window_start;
         for _ in 0..3 {
             assert_eq!((0..1_000).filter(|_| rendered.may_render(now)).count(), METRICS_PER_SECOND_MAX as usize);
             now += Duration::from_secs(1);

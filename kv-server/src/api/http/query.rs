@@ -21,7 +21,7 @@ const PARAMETERS_MAX: usize = 16;
 /// An error quotes so many characters of the caller's text.
 const QUOTED_CHARS_MAX: usize = 60;
 /// Parameters whose values are bytes. Each also has a form in base64, with `64` behind its name.
-const BYTES: [&str; 5] = ["key", "prefix", "from", "to", "after"];
+const BYTES_PARAMETERS: [&str; 5] = ["key", "prefix", "from", "to", "after"];
 /// Bytes that are escaped in the addresses that the node writes.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'/');
 
@@ -36,7 +36,7 @@ impl Query {
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let wrong = |cause: &str| Error::invalid(format!("the parameter {} {cause}", quoted(name.as_bytes())));
-            let (name, value) = match name.strip_suffix("64").filter(|name| BYTES.contains(name)) {
+            let (name, value) = match name.strip_suffix("64").filter(|name| BYTES_PARAMETERS.contains(name)) {
                 Some(name) => {
                     (name, from_base64(&unescaped(value).map_err(wrong)?).ok_or_else(|| wrong("is no base64"))?)
                 }
@@ -163,7 +163,7 @@ impl Query {
         let others =
             self.0.iter().filter(|(name, _)| *name != "after").map(|(name, value)| (name.as_str(), &value[..]));
         let pair = |(name, value): (&str, &[u8])| match percent_encode(value, ESCAPED).to_string() {
-            text if text.len() > KEY_BYTES_MAX && BYTES.contains(&name) => {
+            text if text.len() > KEY_BYTES_MAX && BYTES_PARAMETERS.contains(&name) => {
                 // nginx refuses addresses of 8 KiB, and escapes can triple a key.
                 format!("{name}64={}", URL_SAFE_NO_PAD.encode(value))
             }

@@ -26,7 +26,7 @@ pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
     pub(crate) message: String,
     /// Whether the message comes from the cluster's client.
-    pub(crate) is_of_cluster: bool,
+    pub(crate) is_from_cluster: bool,
     code: i32,
     pub(crate) outcome: Outcome,
     retry_after: Option<Duration>,
@@ -43,7 +43,7 @@ impl Failure {
         Self {
             kind,
             message: message.into(),
-            is_of_cluster: false,
+            is_from_cluster: false,
             code,
             outcome,
             retry_after: None,
@@ -97,7 +97,7 @@ impl From<kv_client::Error> for Failure {
     fn from(error: kv_client::Error) -> Self {
         let current = error.current().map_or(0, |revision| revision.0);
         Self {
-            is_of_cluster: true,
+            is_from_cluster: true,
             outcome: error.outcome(),
             retry_after: error.retry_after(),
             current: (error.kind() == ErrorKind::Conflict).then_some(current),

@@ -9,7 +9,7 @@ use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util
 use crate::output;
 
 /// The modules that log, by their paths in release 0.1.1 and today.
-const MOVED: &[(&str, &str)] = &[
+const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "shared::security"),
     ("audit", "telemetry::audit"),
     ("connections::call_errors", "net::accept::call_errors"),
@@ -47,7 +47,7 @@ fn with_moved_modules(filter: &str) -> String {
     // Of two words for one module, the one with the longer path decides.
     named.sort_by_key(|(path, _)| path.len());
     let added = named.into_iter().flat_map(|(path, level)| {
-        let moved = MOVED.iter().filter(move |(old, _)| old.starts_with(path));
+        let moved = MOVED_MODULES.iter().filter(move |(old, _)| old.starts_with(path));
         moved.map(move |(_, new)| format!("kv_server::{new}={level},"))
     });
     added.collect::<String>() + filter
@@ -73,8 +73,9 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
         return Err(mistake(&format!("`{word}` is no level")));
     }
-    let own = with_moved_modules(level);
-    let (filter, handle) = reload::Layer::new(EnvFilter::try_new(&own).map_err(|error| mistake(&error.to_string()))?);
+    let flag_filter = with_moved_modules(level);
+    let (filter, handle) =
+        reload::Layer::new(EnvFilter::try_new(&flag_filter).map_err(|error| mistake(&error.to_string()))?);
     let filtered = Registry::default().with(filter);
     let logs = tracing_subscriber::fmt::layer().with_writer(|| output::Log);
     if std::io::stderr().is_terminal() {
@@ -82,21 +83,21 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     } else {
         filtered.with(logs.json().flatten_event(true).with_span_list(false)).init();
     }
-    Ok(Logger { own, handle })
+    Ok(Logger { flag_filter, handle })
 }
 
 /// The logger of the process.
 #[derive(Clone)]
 pub(crate) struct Logger {
     /// The filter of `--log-level`.
-    own: String,
+    flag_filter: String,
     handle: reload::Handle<EnvFilter, Registry>,
 }
 
 impl Logger {
     /// Follows the cluster's setting for as long as this node runs.
     pub(crate) fn follow(&self, server: &Server) {
-        let Self { own, handle } = self.clone();
+        let Self { flag_filter, handle } = self.clone();
         let mut levels = server.log_levels();
         let mut present = None;
         tokio::spawn(async move {
@@ -104,7 +105,7 @@ impl Logger {
                 let filter = match level {
                     // The libraries would log each frame, on all nodes at once.
                     Some("debug") => "info,kv_server=debug,kv_client=debug",
-                    level => level.unwrap_or(&own),
+                    level => level.unwrap_or(&flag_filter),
                 };
                 if std::mem::replace(&mut present, level) != level
                     && let Err(error) = handle.reload(EnvFilter::new(filter))
@@ -127,7 +128,7 @@ mod tests {
         assert_eq!(with_moved_modules("info,kv_server=debug"), "info,kv_server=debug");
         assert_eq!(with_moved_modules("info,kv_server::tls=off"), "kv_server::net::tls=off,info,kv_server::tls=off");
         assert!(with_moved_modules("kv_server::connections=off").contains("kv_server::net::limits::memory=off,"));
-        for (_, new) in MOVED {
+        for (_, new) in MOVED_MODULES {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(new.replace("::", "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{new} has moved again");
         }

@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 use crate::tokens;
 
 /// Limit of bytes that wait for the reader of a stream. Above it lines of the log are lost.
-const WAITING_BYTES_MAX: usize = 1024 * 1024;
+const QUEUE_BYTES_MAX: usize = 1024 * 1024;
 /// Additional room for lines that are not part of the log, above all the last message of the process.
 const PRINTED_BYTES_MAX: usize = 64 * 1024;
 /// How long the process waits at its end until its output is read.
@@ -61,7 +61,7 @@ pub(crate) fn init() -> io::Result<FlushOnExit> {
     let stdout = io::stdout().as_fd().try_clone_to_owned()?;
     let stderr = io::stderr().as_fd().try_clone_to_owned()?;
     for (outlet, name, stream) in [(&STDOUT, "stdout", stdout), (&STDERR, "stderr", stderr)] {
-        let writer = Writer { outlet, name, stream: File::from(stream), is_torn: false, unsaid: 0 };
+        let writer = Writer { outlet, name, stream: File::from(stream), is_torn: false, unreported_lost: 0 };
         thread::Builder::new().name(name.to_owned()).spawn(move || writer.run())?;
     }
     panic::set_hook(Box::new(|panic| {
@@ -161,7 +161,7 @@ impl Write for Log {
 /// The sending side of an output stream.
 struct OutputQueue {
     waiting: Mutex<QueueState>,
-    said: Condvar,
+    line_queued: Condvar,
     flushed: Condvar,
     written_async: Notify,
 }
@@ -191,7 +191,7 @@ impl OutputQueue {
         let waiting = QueueState { lines: VecDeque::new(), bytes: 0, lost: 0, is_writing: false };
         Self {
             waiting: Mutex::new(waiting),
-            said: Condvar::new(),
+            line_queued: Condvar::new(),
             flushed: Condvar::new(),
             written_async: Notify::const_new(),
         }
@@ -204,7 +204,7 @@ impl OutputQueue {
     /// Adds a line if there is room, or if the queue is empty.
     fn push(&self, text: &[u8], extra_capacity: usize) {
         let mut waiting = self.lock();
-        if !waiting.lines.is_empty() && waiting.bytes + text.len() > WAITING_BYTES_MAX + extra_capacity {
+        if !waiting.lines.is_empty() && waiting.bytes + text.len() > QUEUE_BYTES_MAX + extra_capacity {
             waiting.lost += 1;
             Server::log_lines_lost().fetch_add(1, Ordering::Relaxed);
             return;
@@ -212,7 +212,7 @@ impl OutputQueue {
         waiting.bytes += text.len();
         let lost = std::mem::take(&mut waiting.lost);
         waiting.lines.push_back(Line { text: text.to_vec(), lost });
-        self.said.notify_one();
+        self.line_queued.notify_one();
     }
 
     /// Waits for a line, or for the count of lost ones.
@@ -224,7 +224,7 @@ impl OutputQueue {
             self.written_async.notify_waiters();
         }
         let has_nothing = |waiting: &mut QueueState| waiting.lines.is_empty() && waiting.lost == 0;
-        let mut waiting = self.said.wait_while(waiting, has_nothing).unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.line_queued.wait_while(waiting, has_nothing).unwrap_or_else(PoisonError::into_inner);
         waiting.is_writing = true;
         let line = waiting.lines.pop_front();
         let line = line.unwrap_or_else(|| Line { text: Vec::new(), lost: std::mem::take(&mut waiting.lost) });
@@ -241,7 +241,7 @@ struct Writer<W> {
     /// Whether the last line was cut off.
     is_torn: bool,
     /// Lost lines that the log has not reported yet.
-    unsaid: u64,
+    unreported_lost: u64,
 }
 
 impl<W: Write> Writer<W> {
@@ -253,21 +253,21 @@ impl<W: Write> Writer<W> {
     }
 
     fn write(&mut self, line: Line) {
-        self.unsaid += line.lost;
+        self.unreported_lost += line.lost;
         let mut text = if self.is_torn { b"\n".to_vec() } else { Vec::new() };
-        if self.unsaid > 0 {
+        if self.unreported_lost > 0 {
             text.extend(self.own_lines());
         }
         text.extend(&line.text);
         match self.write_all(&text) {
             Ok(()) => {
                 self.is_torn = false;
-                self.unsaid = 0;
+                self.unreported_lost = 0;
             }
             Err(flushed) => {
                 self.is_torn |= flushed > 0;
                 let lost = u64::from(!line.text.is_empty());
-                self.unsaid += lost;
+                self.unreported_lost += lost;
                 Server::log_lines_lost().fetch_add(lost, Ordering::Relaxed);
             }
         }
@@ -276,7 +276,11 @@ impl<W: Write> Writer<W> {
     /// The log's own message about the lines that are missing here.
     fn own_lines(&self) -> Vec<u8> {
         OWN_LINES.set(Some(Vec::new()));
-        tracing::warn!(stream = self.name, lines = self.unsaid, "lines were lost here because nobody read them");
+        tracing::warn!(
+            stream = self.name,
+            lines = self.unreported_lost,
+            "lines were lost here because nobody read them"
+        );
         OWN_LINES.take().unwrap_or_default()
     }
 
@@ -339,7 +343,7 @@ mod tests {
 
     fn writer() -> Writer<Stream> {
         let outlet = Box::leak(Box::new(OutputQueue::new()));
-        Writer { outlet, name: "test", stream: Stream::default(), is_torn: false, unsaid: 0 }
+        Writer { outlet, name: "test", stream: Stream::default(), is_torn: false, unreported_lost: 0 }
     }
 
     impl Writer<Stream> {
@@ -371,7 +375,7 @@ mod tests {
     fn a_full_queue_loses_lines_and_the_log_says_where() {
         logged(|| {
             let mut writer = writer();
-            let line = format!("{}\n", "x".repeat(WAITING_BYTES_MAX / 4 - 1));
+            let line = format!("{}\n", "x".repeat(QUEUE_BYTES_MAX / 4 - 1));
             (0..7).for_each(|_| writer.print_line(&line));
             writer.outlet.push(b"the last sentence\n", PRINTED_BYTES_MAX);
             writer.catch_up();
@@ -382,7 +386,7 @@ mod tests {
             assert!(lines[4].starts_with("{\"timestamp\""), "{}", lines[4]);
             assert_eq!(lines[5], "the last sentence");
             // A line above the limit is accepted if the queue is empty.
-            writer.print_line(&"y".repeat(2 * WAITING_BYTES_MAX));
+            writer.print_line(&"y".repeat(2 * QUEUE_BYTES_MAX));
             writer.print_line("z");
             writer.catch_up();
             let taken = writer.taken();

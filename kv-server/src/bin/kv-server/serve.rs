@@ -20,11 +20,12 @@ use tokio::{
 use crate::{cli, logging, output::print_line, supervisor};
 
 /// A busy node may need more files than a lower limit allows.
-const FILES_WANTED: u64 = 16_384;
+const OPEN_FILES_RECOMMENDED: u64 = 16_384;
 /// Open files that the node asks for first where the system names no hard limit.
 const FILES_WITHOUT_HARD_LIMIT: u64 = 1 << 20;
 
-const WITH_USERS: &str = "TLS required, authentication on: peers need certificates, and each user has only its rights";
+const AUTHENTICATION_SUMMARY: &str =
+    "TLS required, authentication on: peers need certificates, and each user has only its rights";
 
 /// Runs the node.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
@@ -89,7 +90,7 @@ fn print_banner(host: &Host, config: &Config) {
     if config.ui {
         print_line(format_args!("page {}://{http}/", if config.tls.is_some() { "https" } else { "http" }));
     }
-    print_line(if first.has_users() { WITH_USERS } else { security_summary(config) });
+    print_line(if first.has_users() { AUTHENTICATION_SUMMARY } else { security_summary(config) });
 }
 
 /// The first signal shuts the node down after the delay, the second kills it.
@@ -153,8 +154,12 @@ fn reload(server: &Server) {
 
 pub(crate) fn raise_file_limit() {
     match raise_to_hard_limit() {
-        Ok(files) if files < FILES_WANTED => {
-            tracing::warn!(files, wanted = FILES_WANTED, "the limit of open files is low; raise it (ulimit -n)");
+        Ok(files) if files < OPEN_FILES_RECOMMENDED => {
+            tracing::warn!(
+                files,
+                wanted = OPEN_FILES_RECOMMENDED,
+                "the limit of open files is low; raise it (ulimit -n)"
+            );
         }
         Ok(_) => {}
         Err(error) => tracing::warn!(%error, "the limit of open files can't be raised"),

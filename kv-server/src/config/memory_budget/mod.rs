@@ -35,17 +35,17 @@ use kv_core::{
 
 use crate::{
     disk::SLED_CACHE_BYTES,
-    net::limits::memory::{UNREAD_BYTES_LEAST, UNREAD_BYTES_MAX},
+    net::limits::memory::{UNREAD_BYTES_MAX, UNREAD_BYTES_MIN},
     telemetry::metrics::Metrics,
 };
 
 const MIB: usize = 1024 * 1024;
 /// Smallest budget: the program itself and the smallest useful limits.
-pub(crate) const MEMORY_BYTES_LEAST: usize = 128 * MIB;
+pub(crate) const MEMORY_BYTES_MIN: usize = 128 * MIB;
 /// Memory of an empty node, which no limit counts: threads, and buffers of the log and of checkpoints.
 const BASE_BYTES: usize = 64 * MIB;
 /// A budget that is enough for all default limits.
-const AMPLE_BYTES: usize = 2_048 * MIB;
+const FULL_BUDGET_BYTES: usize = 2_048 * MIB;
 /// The share of the indexes in a budget that is less than ample, beyond [`BASE_BYTES`].
 const INDEX_PERCENT: usize = 30;
 /// The limits of tables and log each grow by one of so many bytes by which a budget is more than ample.
@@ -81,7 +81,7 @@ pub(crate) struct MemoryBudget {
     /// Events that wait for a turn.
     pub(crate) inbox: Limits,
     /// Factor for the queues to peers and for watches, in thousandths of their default limits.
-    pub(crate) thousandths: usize,
+    pub(crate) scale_permille: usize,
     /// Settings of the core, with its memory limits.
     pub(crate) settings: Settings,
 }
@@ -96,12 +96,12 @@ impl MemoryBudget {
         let usual = Limits::default();
 
         let unread_bytes_max = match unread_bytes_max {
-            0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_LEAST),
+            0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_MIN),
             set => set,
         };
 
         // A large budget lets these two limits grow, but only while they have their usual values.
-        let growth = (budget_bytes.saturating_sub(AMPLE_BYTES) / GROWTH_DIVISOR).min(GROWTH_BYTES_MAX);
+        let growth = (budget_bytes.saturating_sub(FULL_BUDGET_BYTES) / GROWTH_DIVISOR).min(GROWTH_BYTES_MAX);
         let mut settings = settings.clone().shrunk_to(thousandths);
         let mut others = BASE_BYTES + shrunk(parts_bytes());
         for (limit, (usual, percent)) in
@@ -130,7 +130,7 @@ impl MemoryBudget {
                 peer_bytes_max: shrunk(usual.peer_bytes_max),
                 ..usual
             },
-            thousandths,
+            scale_permille: thousandths,
             settings,
         }
     }
@@ -139,7 +139,7 @@ impl MemoryBudget {
     pub(crate) fn publish(&self, metrics: &Metrics) {
         let tell = |name, text, bytes: usize| metrics.custom_gauge(name, text).set(bytes as f64);
         let settings = &self.settings;
-        if self.thousandths < 1_000 {
+        if self.scale_permille < 1_000 {
             tracing::info!(
                 budget_bytes = self.budget_bytes,
                 "the node's memory limits are below the defaults; they follow from memory_bytes"
@@ -199,7 +199,7 @@ pub(crate) fn budget_bytes(nodes: usize) -> usize {
     #[cfg(not(target_os = "linux"))]
     let usable = None;
     let usable = usable.map_or(usize::MAX, |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX));
-    (usable / 2 / nodes.max(1)).max(MEMORY_BYTES_LEAST)
+    (usable / 2 / nodes.max(1)).max(MEMORY_BYTES_MIN)
 }
 
 /// Factor for the limits, in thousandths of their defaults.
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn the_cost_of_all_limits_stays_within_the_budget() {
-        for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024, 2_047, 4_096, 65_536] {
+        for budget_mib in [MEMORY_BYTES_MIN / MIB, 192, 256, 384, 512, 1_024, 2_047, 4_096, 65_536] {
             let MemoryBudget { settings, inbox, index_bytes, unread_bytes_max, .. } = memory(budget_mib);
             let tables = settings.tables_bytes_max;
             let log = settings.kept_node_bytes_max;
@@ -280,6 +280,6 @@ mod tests {
     #[test]
     fn nodes_of_one_process_share_its_memory() {
         let (one, three) = (budget_bytes(1), budget_bytes(3));
-        assert!(three == one / 3 || three == MEMORY_BYTES_LEAST, "{three} of {one}");
+        assert!(three == one / 3 || three == MEMORY_BYTES_MIN, "{three} of {one}");
     }
 }

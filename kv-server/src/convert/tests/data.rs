@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::{
     super::*,
-    fuzz::{REQUEST_TIMES, decode_error_kind, with_memory_limit},
+    fuzz::{REQUEST_MEMORY_FACTOR, decode_error_kind, with_memory_limit},
     snapshots,
 };
 
@@ -230,7 +230,7 @@ fn a_range_or_its_answer() {
     Target { name: "range", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read: Result<Result<&str, Error>, Status> = with_memory_limit(REQUEST_TIMES, bytes.len(), || {
+        let read: Result<Result<&str, Error>, Status> = with_memory_limit(REQUEST_MEMORY_FACTOR, bytes.len(), || {
             Ok(match what % 4 {
                 0 => scan_from_wire(frame::decode(bytes)?)
                     .map(|(scan, _)| scan.range.check().map(|()| "a scan").unwrap()),

@@ -40,10 +40,10 @@ const SPARE_BYTES: u64 = 64 * 1024;
 /// A message takes at least 2 bytes of a frame and about 220 in memory, and three times that while its list grows. The
 /// generated code allocates them, so the lists are counted first: one frame creates at most 16,385 messages and 262,144
 /// entries, whatever it contains.
-const PEER_TIMES: u64 = 340;
+const PEER_MEMORY_FACTOR: u64 = 340;
 /// An operation takes at least 2 bytes of a frame and about 300 in memory, and three times that while its list grows.
 /// They are counted first as well: a frame creates at most 16,384 of them, which take about 16 MiB.
-pub(super) const REQUEST_TIMES: u64 = 480;
+pub(super) const REQUEST_MEMORY_FACTOR: u64 = 480;
 
 /// Runs a decoder, which may hold at most `times` bytes for each byte of input, plus 64 KiB.
 pub(super) fn with_memory_limit<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
@@ -83,7 +83,7 @@ fn a_peers_frame() {
     let target = Target { name: "peer", runs: 40_000, bytes_max: 12 * 1024, seeds };
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
-        let said = with_memory_limit(PEER_TIMES, input.len(), || {
+        let said = with_memory_limit(PEER_MEMORY_FACTOR, input.len(), || {
             let content = match frame::decode::<v1::Envelope>(bytes) {
                 Ok(envelope) => envelope.content,
                 Err(status) => return Err(decode_error_kind(&status)),
@@ -239,7 +239,7 @@ fn an_admin_operation() {
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read = with_memory_limit(REQUEST_TIMES, bytes.len(), || {
+        let read = with_memory_limit(REQUEST_MEMORY_FACTOR, bytes.len(), || {
             let operation = match what % 5 {
                 0 => frame::decode(bytes).map(AdminOperation::Join),
                 1 => frame::decode(bytes).map(AdminOperation::ChangeNode),
@@ -299,7 +299,7 @@ fn a_clients_request() {
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read = with_memory_limit(REQUEST_TIMES, bytes.len(), || match what % 4 {
+        let read = with_memory_limit(REQUEST_MEMORY_FACTOR, bytes.len(), || match what % 4 {
             0 => frame::decode::<v1::BatchRequestMessage>(bytes).map(|message| match message.message {
                 Some(Message::Batch(batch)) => {
                     batch.ops.into_iter().map(|op| operation_from_wire(op.operation)).collect::<Result<Vec<_>, _>>()

@@ -8,13 +8,13 @@ impl SharedIndexState {
     pub(super) fn resize_caches(&self, used: IndexUsage) {
         let (section_bytes, row_bytes) = divide(self.limits.memory_bytes_max, used);
         self.sections.set_extra_bytes(section_bytes);
-        self.meters.rows_max.set(row_bytes as f64);
+        self.index_metrics.rows_max.set(row_bytes as f64);
 
         // The event loop gets the lock while the evicted rows are freed.
         loop {
             let mut rows = lock(&self.rows);
             let evicted = rows.shrink(usize::try_from(row_bytes).unwrap_or(usize::MAX));
-            self.meters.rows.set(rows.bytes() as f64);
+            self.index_metrics.rows.set(rows.bytes() as f64);
             drop(rows);
             if evicted.is_empty() {
                 return;
@@ -25,7 +25,7 @@ impl SharedIndexState {
     pub(super) fn evict_rows(&self, file: u64) {
         let mut rows = lock(&self.rows);
         let _freed_without_the_lock = rows.remove_file(file);
-        self.meters.rows.set(rows.bytes() as f64);
+        self.index_metrics.rows.set(rows.bytes() as f64);
         drop(rows);
     }
 }

@@ -46,7 +46,7 @@ use crate::{
 /// Of so many files that the process may open, the index may keep one open. The ports take up to three quarters.
 const FILES_DIVISOR: u64 = 8;
 /// With less memory for each MiB of files, small records get poor filters or none.
-const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;
+const LOW_MEMORY_BYTES_PER_MIB: u64 = 10 * 1024;
 
 /// The trees of a node. Clones share them.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub(crate) struct KeyIndex {
     /// Never locked during a read, so that a turn does not wait for the checkpoint thread.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
     pins: Arc<Pins>,
-    share: Arc<SharedIndexState>,
+    shared: Arc<SharedIndexState>,
     faults: Faults,
 }
 
@@ -72,7 +72,7 @@ struct SharedIndexState {
     file_bytes_at_start: Mutex<u64>,
     /// Drawn at each start, so that nobody can choose keys that are false positives.
     seed: u64,
-    used: Mutex<IndexUsage>,
+    usage: Mutex<IndexUsage>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
     /// It holds the directory by which sled finds its files, so it is dropped after `stored`.
@@ -88,8 +88,8 @@ struct SharedIndexState {
     rows: Mutex<RowCache>,
     stalls: Mutex<StallLimiter>,
     /// Whether the system has turned out to have no reads that fail in place of waiting.
-    lacks_cached_reads: AtomicBool,
-    meters: IndexMetrics,
+    cached_reads_unsupported: AtomicBool,
+    index_metrics: IndexMetrics,
     too_large: LogRateLimit,
 }
 
@@ -108,19 +108,19 @@ struct TreeFile {
     path: String,
     number: u64,
     /// Present once the path may name another file, or none.
-    kept: OnceLock<Arc<File>>,
+    retained_handle: OnceLock<Arc<File>>,
     /// Whether it has left its replica's tree.
     is_replaced: AtomicBool,
     /// The offset of the last section that the event loop has read.
     last_read: AtomicU64,
-    used: IndexUsage,
-    share: Arc<SharedIndexState>,
+    usage: IndexUsage,
+    shared: Arc<SharedIndexState>,
 }
 
 impl SharedIndexState {
     /// Adds or subtracts the part of a file.
     fn count(&self, part: IndexUsage, operation: fn(u64, u64) -> u64) {
-        let mut used = lock(&self.used);
+        let mut used = lock(&self.usage);
         *used = IndexUsage {
             memory_bytes: operation(used.memory_bytes, part.memory_bytes),
             file_bytes: operation(used.file_bytes, part.file_bytes),
@@ -129,10 +129,10 @@ impl SharedIndexState {
             filter_bytes: operation(used.filter_bytes, part.filter_bytes),
         };
 
-        self.meters.stored.set(used.file_bytes as f64);
-        self.meters.logical.set(used.logical_bytes as f64);
-        self.meters.memory.set(used.memory_bytes as f64);
-        self.meters.filter_memory.set(used.filter_bytes as f64);
+        self.index_metrics.stored.set(used.file_bytes as f64);
+        self.index_metrics.logical.set(used.logical_bytes as f64);
+        self.index_metrics.memory.set(used.memory_bytes as f64);
+        self.index_metrics.filter_memory.set(used.filter_bytes as f64);
 
         let sums = *used;
         drop(used);
@@ -151,50 +151,50 @@ impl SharedIndexState {
 impl TreeFile {
     /// The file, if it is open.
     fn opened(&self) -> Option<Arc<File>> {
-        self.kept.get().cloned().or_else(|| lock(&self.share.open).get(&self.number).cloned())
+        self.retained_handle.get().cloned().or_else(|| lock(&self.shared.open).get(&self.number).cloned())
     }
 
     fn open(&self) -> io::Result<Arc<File>> {
         if let Some(file) = self.opened() {
             return Ok(file);
         }
-        let file = self.share.files.open(&self.path);
+        let file = self.shared.files.open(&self.path);
         // A merge keeps a file before it takes its name. So if it is not kept now, the path was still its own.
-        if let Some(kept) = self.kept.get() {
+        if let Some(kept) = self.retained_handle.get() {
             return Ok(Arc::clone(kept));
         }
         let file = file?;
         page_cache::expect_random_reads(&file);
-        let _closed_without_the_lock = lock(&self.share.open).push(self.number, Arc::clone(&file));
-        self.share.close_surplus();
+        let _closed_without_the_lock = lock(&self.shared.open).push(self.number, Arc::clone(&file));
+        self.shared.close_surplus();
         Ok(file)
     }
 
     /// Notes that the file has left its replica's tree.
     fn mark_replaced(&self) {
-        self.share.replaced_files.fetch_add(1, Ordering::Relaxed);
+        self.shared.replaced_files.fetch_add(1, Ordering::Relaxed);
         self.is_replaced.store(true, Ordering::Relaxed);
-        self.share.evict_rows(self.number);
+        self.shared.evict_rows(self.number);
         self.stop_counting();
-        if self.kept.get().is_some() {
-            lock(&self.share.open).pop(&self.number);
+        if self.retained_handle.get().is_some() {
+            lock(&self.shared.open).pop(&self.number);
         }
     }
 
     fn stop_counting(&self) {
-        self.share.count(self.used, u64::saturating_sub);
-        let mut at_start = lock(&self.share.file_bytes_at_start);
-        *at_start = at_start.saturating_sub(self.used.file_bytes);
+        self.shared.count(self.usage, u64::saturating_sub);
+        let mut at_start = lock(&self.shared.file_bytes_at_start);
+        *at_start = at_start.saturating_sub(self.usage.file_bytes);
     }
 }
 
 impl Drop for TreeFile {
     fn drop(&mut self) {
-        let _closed_without_the_lock = lock(&self.share.open).pop(&self.number);
+        let _closed_without_the_lock = lock(&self.shared.open).pop(&self.number);
         // The gets of a snapshot cache rows of replaced files too.
-        self.share.evict_rows(self.number);
+        self.shared.evict_rows(self.number);
         if *self.is_replaced.get_mut() {
-            self.share.replaced_files.fetch_sub(1, Ordering::Relaxed);
+            self.shared.replaced_files.fetch_sub(1, Ordering::Relaxed);
         } else {
             self.stop_counting();
         }
@@ -212,7 +212,7 @@ impl KeyIndex {
         Self::new(files, limits, meters)
     }
 
-    fn new(files: Inventory, limits: FileLimits, meters: IndexMetrics) -> Self {
+    fn new(files: Inventory, limits: FileLimits, index_metrics: IndexMetrics) -> Self {
         let stored = StoredIndexes::open(&files.root.parent().alias().join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
         let seed = RandomState::new().hash_one(0);
@@ -220,7 +220,7 @@ impl KeyIndex {
         let share = SharedIndexState {
             file_bytes_at_start: Mutex::new(bytes_below(&files.root.alias()).unwrap_or(0)),
             seed,
-            used: Mutex::default(),
+            usage: Mutex::default(),
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
             open: Mutex::new(LruCache::sparse(open_max)),
             next_number: AtomicU64::new(0),
@@ -229,15 +229,15 @@ impl KeyIndex {
             sections: SectionCache::new(),
             rows: Mutex::new(RowCache::new(row_bytes_max, seed)),
             stalls: Mutex::default(),
-            lacks_cached_reads: AtomicBool::new(false),
+            cached_reads_unsupported: AtomicBool::new(false),
             too_large: LogRateLimit::default(),
             files,
             limits,
             stored,
-            meters,
+            index_metrics,
         };
         share.resize_caches(IndexUsage::default());
-        Self { trees: Arc::default(), pins: Arc::default(), share: Arc::new(share), faults: Faults::default() }
+        Self { trees: Arc::default(), pins: Arc::default(), shared: Arc::new(share), faults: Faults::default() }
     }
 
     /// The same index with injected faults, for replicas but not for the checkpoint thread.
@@ -247,19 +247,19 @@ impl KeyIndex {
 
     /// The memory that the indexes take.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        lock(&self.share.used).memory_bytes
+        lock(&self.shared.usage).memory_bytes
     }
 
     /// The limit of that memory.
     pub(crate) fn memory_bytes_max(&self) -> u64 {
-        self.share.limits.memory_bytes_max
+        self.shared.limits.memory_bytes_max
     }
 
     /// Turns to the copy that has taken the place of a file, so that the disk can free the original.
     pub(super) fn reopen(&self, path: &str) {
         let Some(tree) = self.tree_of(path) else { return };
         for file in tree.files().filter(|file| file.path == path) {
-            let _closed_without_the_lock = lock(&self.share.open).pop(&file.number);
+            let _closed_without_the_lock = lock(&self.shared.open).pop(&file.number);
             let _next_read_tries_again = file.open();
         }
     }
@@ -287,7 +287,7 @@ impl KeyIndex {
         let old_files = old.iter().flat_map(|old| old.files());
         old_files.filter(|file| !staying.contains(&file.number)).for_each(TreeFile::mark_replaced);
         drop(old);
-        self.share.close_surplus();
+        self.shared.close_surplus();
     }
 }
 
@@ -295,22 +295,22 @@ impl FileTrees for KeyIndex {
     /// Where memory is short, the files of a start share eight ninths of the limit evenly. Later files get a part of the rest,
     /// by which the indexes settle at eight ninths again. So there is room for the files that replace them.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
-        let used = *lock(&self.share.used);
-        let limits = &self.share.limits;
+        let used = *lock(&self.shared.usage);
+        let limits = &self.shared.limits;
 
         // The files of a start are attached one by one, so each is planned against the size of all of them.
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
         let free = limits.memory_bytes_max.saturating_sub(used.memory_bytes);
         let all = used.file_bytes + file_bytes;
-        let at_start = *lock(&self.share.file_bytes_at_start);
+        let at_start = *lock(&self.shared.file_bytes_at_start);
         let share =
             if all <= at_start { per_mib(limits.memory_bytes_max / 9 * 8, at_start) } else { per_mib(free, all / 8) };
 
         // No single file gets more than half of the free memory.
         let bytes_per_mib = share.min(per_mib(free, 2 * file_bytes));
 
-        if bytes_per_mib < SHORT_BYTES_PER_MIB
-            && let Some(unsaid) = self.share.too_large.check()
+        if bytes_per_mib < LOW_MEMORY_BYTES_PER_MIB
+            && let Some(unsaid) = self.shared.too_large.check()
         {
             tracing::warn!(
                 memory_bytes_max = limits.memory_bytes_max,
@@ -319,7 +319,7 @@ impl FileTrees for KeyIndex {
             );
         }
 
-        IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.share.seed }
+        IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.shared.seed }
     }
 
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
@@ -328,30 +328,30 @@ impl FileTrees for KeyIndex {
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let old = self.tree(tree)?;
-        let share = Arc::clone(&self.share);
+        let shared = Arc::clone(&self.shared);
 
-        let used = IndexUsage {
+        let usage = IndexUsage {
             memory_bytes: index.memory_bytes(),
             file_bytes: index.file_bytes(),
             logical_bytes: index.logical_bytes(),
             decompressed_bytes: index.decompressed_bytes(),
             filter_bytes: index.filter_bytes(),
         };
-        share.count(used, u64::saturating_add);
-        let number = share.next_number.fetch_add(1, Ordering::Relaxed);
+        shared.count(usage, u64::saturating_add);
+        let number = shared.next_number.fetch_add(1, Ordering::Relaxed);
         let file = TreeFile {
             path: path.to_owned(),
             number,
-            kept: OnceLock::new(),
+            retained_handle: OnceLock::new(),
             is_replaced: AtomicBool::new(false),
             last_read: AtomicU64::new(u64::MAX),
-            used,
-            share,
+            usage,
+            shared,
         };
 
         // An operator may have put the file back since the start. If it can't be opened, the guard or the first read
         // reports that.
-        self.share
+        self.shared
             .files
             .adopt(path, false)
             .map_err(|error| StoreError(format!("could not look at {path}: {error}")))?;
@@ -365,30 +365,30 @@ impl FileTrees for KeyIndex {
             && let Some(file) = tree.files().find(|file| file.path == path)
             && let Ok(open) = retry_open(|| file.open())
         {
-            file.kept.get_or_init(|| open);
+            file.retained_handle.get_or_init(|| open);
         }
     }
 
     fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]) {
-        self.share.stored.put(tree, file_hash, bytes);
+        self.shared.stored.put(tree, file_hash, bytes);
     }
 
     fn stored_index(&self, tree: ReplicaId, file_hash: u128) -> Option<Bytes> {
-        self.share.stored.get(tree, file_hash)
+        self.shared.stored.get(tree, file_hash)
     }
 
     fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool) {
-        self.share.stored.retain(tree, keep);
+        self.shared.stored.retain(tree, keep);
     }
 
     fn stored_indexes_fit(&self) -> bool {
-        self.share.stored_indexes_fit
+        self.shared.stored_indexes_fit
     }
 }
 
 impl StateStore for KeyIndex {
     fn trees(&self) -> Vec<ReplicaId> {
-        self.share.stored.replicas()
+        self.shared.stored.replicas()
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -437,13 +437,13 @@ impl StateStore for KeyIndex {
     }
 
     fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
-        let has_any = self.share.replaced_files.load(Ordering::Relaxed) > 0;
+        let has_any = self.shared.replaced_files.load(Ordering::Relaxed) > 0;
         if has_any { self.pins.replaced(pins) } else { Replaced::default() }
     }
 
     /// The other half of the descriptors serves reads, and the merges that end before the core has dropped a pin.
     fn replaced_files_max(&self) -> u64 {
-        self.share.limits.open_max / 2
+        self.shared.limits.open_max / 2
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {

@@ -49,8 +49,8 @@ impl Pins {
         let mut seen = BTreeSet::new();
         let mut replaced = Replaced::default();
         for file in files.filter(|file| file.is_replaced.load(Ordering::Relaxed) && seen.insert(file.number)) {
-            replaced.memory_bytes += file.used.memory_bytes;
-            replaced.file_bytes += file.used.file_bytes;
+            replaced.memory_bytes += file.usage.memory_bytes;
+            replaced.file_bytes += file.usage.file_bytes;
             replaced.files += 1;
         }
         replaced

@@ -37,7 +37,7 @@ pub(super) struct ReaderPool(Arc<Pool>);
 #[derive(Default)]
 struct Pool {
     state: Mutex<State>,
-    filled: Condvar,
+    job_available: Condvar,
 }
 
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl ReaderPool {
         if let Some(job) = own {
             job();
         } else if has_idle {
-            self.0.filled.notify_one();
+            self.0.job_available.notify_one();
         }
     }
 
@@ -95,7 +95,7 @@ impl ReaderPool {
         let _dropped_without_the_lock = std::mem::take(&mut state.queues);
         let threads = std::mem::take(&mut state.threads);
         drop(state);
-        self.0.filled.notify_all();
+        self.0.job_available.notify_all();
         threads
     }
 }
@@ -116,7 +116,7 @@ impl Pool {
                 state = lock(&self.state);
                 state.running[lane] -= 1;
             } else {
-                state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+                state = self.job_available.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
         }
     }

@@ -31,11 +31,11 @@ impl KeyIndex {
             Lookup::Key(_) => Lane::Gets,
             Lookup::Span(_) => Lane::Scans,
         };
-        self.share.meters.fetches.inc();
+        self.shared.index_metrics.fetches.inc();
         let index = self.clone();
-        self.share.readers.run(lane, move || {
+        self.shared.readers.run(lane, move || {
             // A flood of fetches would otherwise push sections out of the cache before the loop has used them.
-            index.share.sections.wait_for_capacity();
+            index.shared.sections.wait_for_capacity();
             let read = || index.tree(fetch.replica)?.fetch(&fetch.lookup, &TreeFile::fetch);
             // The turn that repeats the lookup meets the same failure, and deals with it.
             let _failed = catch_unwind(AssertUnwindSafe(read));
@@ -45,13 +45,13 @@ impl KeyIndex {
 
     /// The event loop has taken the fetches that have ended.
     pub(crate) fn begin_turn(&self) {
-        self.share.sections.begin_turn();
-        lock(&self.share.stalls).begin_turn();
+        self.shared.sections.begin_turn();
+        lock(&self.shared.stalls).begin_turn();
     }
 
     /// Ends the reader threads, whose jobs would keep the index open. Nothing may be read afterwards.
     pub(crate) fn close(self) {
-        for thread in self.share.readers.close() {
+        for thread in self.shared.readers.close() {
             let _jobs_do_not_panic = thread.join();
         }
     }
@@ -61,12 +61,12 @@ impl TreeFile {
     /// Reads for the event loop. A failure counts as a miss: if it lasts, a read that waits reports it.
     pub(super) fn try_read(&self, extent: &Extent) -> Result<Bytes, NotRead> {
         let record_bytes = if extent.is_one_record { extent.record_bytes } else { 0 };
-        let cached = self.share.sections.get((self.number, extent.offset));
+        let cached = self.shared.sections.get((self.number, extent.offset));
         cached.or_else(|| self.read_unless_slow(extent)).ok_or(NotRead::Cold { record_bytes })
     }
 
     fn read_unless_slow(&self, extent: &Extent) -> Option<Bytes> {
-        let mut stalls = lock(&self.share.stalls);
+        let mut stalls = lock(&self.shared.stalls);
         let began = Instant::now();
         if !stalls.allows_read(began) {
             return None;
@@ -81,13 +81,13 @@ impl TreeFile {
         // Consumers read their messages in order, so a section that is read twice in a row will be read again.
         let is_repeated = self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset;
         if extent.is_compressed() || (is_repeated && !extent.is_one_record) {
-            self.share.sections.put((self.number, extent.offset), records.clone()?);
+            self.shared.sections.put((self.number, extent.offset), records.clone()?);
         }
         records
     }
 
     pub(super) fn fetch(&self, extent: &Extent) -> Result<Bytes, StoreError> {
-        let sections = &self.share.sections;
+        let sections = &self.shared.sections;
         let place = (self.number, extent.offset);
         sections.get(place).map_or_else(|| self.read(extent).inspect(|read| sections.put(place, read.clone())), Ok)
     }
@@ -97,7 +97,7 @@ impl TreeFile {
     /// # Errors
     /// If the system can't tell.
     fn read_cached(&self, extent: &Extent) -> io::Result<Option<Bytes>> {
-        let lacks = &self.share.lacks_cached_reads;
+        let lacks = &self.shared.cached_reads_unsupported;
         if lacks.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -108,13 +108,13 @@ impl TreeFile {
     }
 
     fn record_read(&self, bytes: Vec<u8>) -> Bytes {
-        self.share.meters.reads.inc();
-        self.share.meters.read_bytes.inc_by(bytes.len() as u64);
+        self.shared.index_metrics.reads.inc();
+        self.shared.index_metrics.read_bytes.inc_by(bytes.len() as u64);
         bytes.into()
     }
 
     fn read_error(&self, error: &io::Error) -> StoreError {
-        StoreError(self.share.files.root.join(&self.path).error("read", error).message)
+        StoreError(self.shared.files.root.join(&self.path).error("read", error).message)
     }
 }
 
@@ -153,7 +153,7 @@ impl OpenFile for TreeFile {
         for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
             let part = part.to_vec();
             let done = done.clone();
-            extents[0].0.share.readers.run(Lane::Checkpoints, move || {
+            extents[0].0.shared.readers.run(Lane::Checkpoints, move || {
                 let read = part.into_iter().map(|(at, file, offset, count)| (at, read_blocking(&file, offset, count)));
                 let _another_has_failed = done.send(read.collect::<Vec<_>>());
             });
@@ -170,14 +170,14 @@ impl OpenFile for TreeFile {
     }
 
     fn cached_row(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
-        let row = lock(&self.share.rows).get(self.number, key)?;
-        Ok(row.inspect(|_| self.share.meters.row_hits.inc()))
+        let row = lock(&self.shared.rows).get(self.number, key)?;
+        Ok(row.inspect(|_| self.shared.index_metrics.row_hits.inc()))
     }
 
     fn offer_row(&self, key: &[u8], row: &Row) {
-        let mut rows = lock(&self.share.rows);
+        let mut rows = lock(&self.shared.rows);
         rows.offer(self.number, key, row);
-        self.share.meters.rows.set(rows.bytes() as f64);
+        self.shared.index_metrics.rows.set(rows.bytes() as f64);
     }
 
     fn path(&self) -> &str {
@@ -185,7 +185,7 @@ impl OpenFile for TreeFile {
     }
 
     fn count_absent_key(&self, has_passed_a_filter: bool) {
-        let meters = &self.share.meters;
+        let meters = &self.shared.index_metrics;
         if has_passed_a_filter { meters.false_positives.inc() } else { meters.skipped.inc() }
     }
 }

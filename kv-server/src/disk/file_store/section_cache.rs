@@ -28,7 +28,7 @@ type SectionKey = (u64, u64);
 
 pub(super) struct SectionCache {
     state: Mutex<State>,
-    turned: Condvar,
+    turn_started: Condvar,
 }
 
 struct State {
@@ -69,7 +69,7 @@ impl SectionCache {
                 bytes_max: BASE_BYTES,
                 turn_bytes: 0,
             }),
-            turned: Condvar::new(),
+            turn_started: Condvar::new(),
         }
     }
 
@@ -105,7 +105,7 @@ impl SectionCache {
 
     /// Waits until a further section would push out none that the loop has yet to use.
     pub(super) fn wait_for_capacity(&self) {
-        drop(self.turned.wait_timeout_while(lock(&self.state), TURN_TIMEOUT, |state| state.is_turn_full()));
+        drop(self.turn_started.wait_timeout_while(lock(&self.state), TURN_TIMEOUT, |state| state.is_turn_full()));
     }
 
     pub(super) fn begin_turn(&self) {
@@ -115,7 +115,7 @@ impl SectionCache {
 
         // A fetch may have begun to wait while the bound was lower than it is now.
         if turn_bytes >= BASE_BYTES / TURNS_KEPT {
-            self.turned.notify_all();
+            self.turn_started.notify_all();
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Slow reads may take one part in so many of the loop's time.
-const PARTS: u32 = 8;
+const STALL_TIME_DIVISOR: u32 = 8;
 /// They may take so long in a row, and one read more.
 const BURST: Duration = Duration::from_millis(20);
 /// A read counts for at most so long. The process may have been paused in it.
@@ -25,7 +25,7 @@ const CACHED_BYTES_PER_MICRO: u64 = 256;
 #[derive(Default)]
 pub(super) struct StallLimiter {
     /// The time by which the slow reads so far are within their share.
-    paid_at: Option<Instant>,
+    within_budget_at: Option<Instant>,
     /// As of this turn's first read, or its last slow one. A system call for each read would cost too much.
     switches: Option<ContextSwitches>,
 }
@@ -45,7 +45,7 @@ impl StallLimiter {
 
     pub(super) fn allows_read(&mut self, now: Instant) -> bool {
         self.switches.get_or_insert_with(ContextSwitches::of_this_thread);
-        self.paid_at.is_none_or(|paid_at| paid_at <= now + BURST * (PARTS - 1))
+        self.within_budget_at.is_none_or(|paid_at| paid_at <= now + BURST * (STALL_TIME_DIVISOR - 1))
     }
 
     pub(super) fn record_read(&mut self, began: Instant, took: Duration, bytes: usize) {
@@ -58,8 +58,8 @@ impl StallLimiter {
         let before = self.switches.replace(after).unwrap_or(after);
         let was_only_preempted = after.preemptions != before.preemptions && after.sleeps == before.sleeps;
         if !was_only_preempted {
-            let from = self.paid_at.map_or(began, |paid_at| paid_at.max(began));
-            self.paid_at = Some(from + took + took.min(COUNTED_MAX) * (PARTS - 1));
+            let from = self.within_budget_at.map_or(began, |paid_at| paid_at.max(began));
+            self.within_budget_at = Some(from + took + took.min(COUNTED_MAX) * (STALL_TIME_DIVISOR - 1));
         }
     }
 }

@@ -95,18 +95,18 @@ impl Fixture {
     /// The same for a key that it makes hot.
     fn get_cached(&self, tree: ReplicaId, number: u32) -> u8 {
         (0..2).for_each(|_| _ = self.get(tree, number));
-        let hits = self.store.share.meters.row_hits.get();
+        let hits = self.store.shared.index_metrics.row_hits.get();
         let byte = self.get(tree, number);
-        assert!(self.store.share.meters.row_hits.get() > hits);
+        assert!(self.store.shared.index_metrics.row_hits.get() > hits);
         byte
     }
 
     fn row_bytes(&self) -> u64 {
-        self.store.share.meters.rows.get() as u64
+        self.store.shared.index_metrics.rows.get() as u64
     }
 
     fn used(&self) -> IndexUsage {
-        *lock(&self.store.share.used)
+        *lock(&self.store.shared.usage)
     }
 }
 
@@ -125,11 +125,11 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
                 let value = (2..600).contains(&number).then(|| vec![number.min(8) as u8; 130].into());
                 assert_eq!(bench.store.get(replica, &key(number)).unwrap(), value);
             }
-            assert!((lock(&bench.store.share.open).len() as u64) <= open_max);
+            assert!((lock(&bench.store.shared.open).len() as u64) <= open_max);
             bench.load(replica);
         }
         assert_eq!(
-            lock(&bench.store.share.open).len() as u64,
+            lock(&bench.store.shared.open).len() as u64,
             open_max.min(3),
             "a base of five checkpoints, and two deltas"
         );
@@ -215,7 +215,7 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
     bench.write(replica, 2, 0..2_000);
     let store = &bench.store;
     let tree = bench.store.tree(replica).unwrap();
-    lock(&store.share.stalls).record_read(Instant::now(), Duration::from_secs(86_400), 0);
+    lock(&store.shared.stalls).record_read(Instant::now(), Duration::from_secs(86_400), 0);
 
     for (reverse, from) in [(false, 500), (true, 1_000)] {
         let span = Span {
@@ -231,18 +231,18 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
         assert_eq!(store.try_scan(replica, &span).unwrap(), store.scan_in_turn(replica, &span).unwrap());
     }
 
-    let before = store.share.meters.reads.get();
+    let before = store.shared.index_metrics.reads.get();
     assert_eq!(store.try_get(replica, &key(7)), Err(NotRead::Cold { record_bytes: 0 }));
     tree.fetch(&Lookup::Key(key(7).into()), &TreeFile::fetch).unwrap();
     assert_eq!(store.try_get(replica, &key(7)).unwrap().unwrap(), [2; 130][..]);
-    assert_eq!(store.share.meters.reads.get() - before, 1);
+    assert_eq!(store.shared.index_metrics.reads.get() - before, 1);
 }
 
 #[test]
 fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_answer() {
     let mut bench = Fixture::new(1 << 20, 1);
     let replica = ReplicaId(1);
-    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.store.shared.cached_reads_unsupported.store(true, Ordering::Relaxed);
     bench.load(replica);
     bench.write(replica, 2, 0..3_000);
     bench.write(replica, 3, (0..3_000).step_by(30));
@@ -253,20 +253,20 @@ fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_an
     let single: Vec<_> = keys.iter().map(|key| bench.store.get(replica, key).unwrap()).collect();
     assert_eq!(bench.store.get_first(replica, &keys).unwrap(), single);
     assert_eq!(bench.store.try_get(replica, keys[0]).unwrap(), single[0], "the loop reads until reads are slow");
-    assert!(!bench.store.share.readers.close().is_empty());
+    assert!(!bench.store.shared.readers.close().is_empty());
 }
 
 #[test]
 fn the_loop_reads_a_compressed_section_once() {
     let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);
-    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.store.shared.cached_reads_unsupported.store(true, Ordering::Relaxed);
     bench.load(replica);
     bench.write(replica, 2, 0..2_000);
     let used = bench.used();
     assert!(4 * used.file_bytes < used.logical_bytes, "{used:?}");
 
-    let reads = &bench.store.share.meters.reads;
+    let reads = &bench.store.shared.index_metrics.reads;
     let before = reads.get();
     for number in [7, 8, 7] {
         assert_eq!(bench.store.try_get(replica, &key(number)).unwrap().unwrap(), [2; 130][..]);
@@ -281,7 +281,7 @@ fn the_loop_reads_a_compressed_section_once() {
 fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
     let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);
-    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.store.shared.cached_reads_unsupported.store(true, Ordering::Relaxed);
     bench.load(replica);
     bench.write(replica, 2, 0..2_000);
 
@@ -329,7 +329,7 @@ fn pins_keep_the_files_that_compactions_replace_and_the_index_does_not_count_the
         store.remove(pin).unwrap();
         assert!(store.get(pin, &key(9)).is_err());
     }
-    assert_eq!(store.share.replaced_files.load(Ordering::Relaxed), 0);
+    assert_eq!(store.shared.replaced_files.load(Ordering::Relaxed), 0);
     assert_eq!(bench.used(), plain.used());
 }
 
@@ -349,7 +349,7 @@ fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
     let store = &bench.store;
     let open_after_reads = || {
         replicas.iter().for_each(|replica| assert!(store.get(*replica, &key(1)).unwrap().is_some()));
-        lock(&store.share.open).len()
+        lock(&store.shared.open).len()
     };
     assert_eq!(store.replaced(&PINS).files, store.replaced_files_max());
     assert_eq!(open_after_reads(), 2);

@@ -32,7 +32,7 @@ pub(super) struct Directories {
     /// The path by which the next start will look for it.
     configured: PathBuf,
     /// Where it was at the start, without symbolic links.
-    home: PathBuf,
+    original_path: PathBuf,
     /// The inodes of the directories that the node had at its start, by their paths below the root.
     known: Mutex<BTreeMap<PathBuf, FileId>>,
 }
@@ -61,8 +61,8 @@ impl Directories {
     /// For a data directory that this process has locked.
     pub(super) fn new(root: DataPath) -> Self {
         let configured = std::path::absolute(root.display_path()).unwrap_or_else(|_| root.display_path());
-        let home = fs::canonicalize(root.alias()).unwrap_or_else(|_| configured.clone());
-        Self { root, configured, home, known: Mutex::default() }
+        let original_path = fs::canonicalize(root.alias()).unwrap_or_else(|_| configured.clone());
+        Self { root, configured, original_path, known: Mutex::default() }
     }
 
     /// Records a directory that the node has at its start.
@@ -101,11 +101,11 @@ impl Directories {
 
     /// Takes a new, empty directory where the deleted one was at the start.
     fn recreate_root(&self) -> Result<(), DirectoryError> {
-        let home = shown_path(&self.home);
+        let home = shown_path(&self.original_path);
         let failed = |error| self.root.error("make", &error);
 
         // Another disk shows through where a volume was unmounted.
-        let mut ancestors = self.home.ancestors().map(|ancestor| if_present(DataPath::from(ancestor).lstat()));
+        let mut ancestors = self.original_path.ancestors().map(|ancestor| if_present(DataPath::from(ancestor).lstat()));
         let existing = ancestors.find_map(Result::transpose).transpose().map_err(failed)?;
         let device = self.root.stat().map_err(failed)?.id.device;
         if existing.is_none_or(|existing| existing.id.device != device) {
@@ -114,10 +114,10 @@ impl Directories {
         }
 
         // The further members of a host may have been quicker.
-        directory::create_synced(&self.home)?;
-        let successor = DataPath::hold(&self.home).map_err(failed)?;
+        directory::create_synced(&self.original_path)?;
+        let successor = DataPath::hold(&self.original_path).map_err(failed)?;
         let names = successor.list().map_err(failed)?;
-        let is_link = self.home.symlink_metadata().map_err(failed)?.is_symlink();
+        let is_link = self.original_path.symlink_metadata().map_err(failed)?.is_symlink();
         if is_link || !names.iter().all(|name| name.as_encoded_bytes().starts_with(b"member-")) {
             let reason = format!("the data directory was deleted, and another one is at {home}; move that one away");
             return Err(DirectoryError::Foreign(reason));

@@ -83,7 +83,7 @@ pub(crate) struct FileGuard {
     /// Whether a loss is not repaired yet. Every write reads it.
     has_missing_files: AtomicBool,
     /// Whether the event loop has ended, so that no thread may wait for a repair any more.
-    is_ending: AtomicBool,
+    is_stopping: AtomicBool,
     stop: Arc<StopSignal>,
     failures: LogRateLimit,
     lost_total: IntCounter,
@@ -112,7 +112,7 @@ impl FileGuard {
         Ok(Self {
             directories: Directories::new(root),
             locks: Mutex::new(Locks { first, successor: None }),
-            is_ending: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             losses: Mutex::default(),
             has_missing_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
@@ -184,7 +184,7 @@ impl FileGuard {
 
     /// Ends all waits for repairs.
     pub(crate) fn stop_waiting(&self) {
-        self.is_ending.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// Tells what the next start will miss, after the last checks.
@@ -262,7 +262,7 @@ impl FileGuard {
     fn write_back(&self, path: &DataPath, source: Source<'_>, bytes: u64, spare_bytes: u64) -> io::Result<File> {
         self.make_directory(&path.parent())?;
         copies::check_free_space(&path.parent(), bytes + spare_bytes)?;
-        let leftover = path.with_extension(copies::UNFINISHED);
+        let leftover = path.with_extension(copies::TEMP_EXTENSION);
         if !leftover.is_directory()? {
             self.directories.clear(&leftover)?;
         }
@@ -349,7 +349,7 @@ impl FileGuard {
 
     /// Waits a moment, for a thread that can't go on before a repair. False if the node is ending.
     fn wait_before_retry(&self) -> bool {
-        if self.is_ending.load(Ordering::Relaxed) {
+        if self.is_stopping.load(Ordering::Relaxed) {
             // The loss tells the operator more than that thread's error would.
             self.fail_if_unrepaired();
             return false;

@@ -38,7 +38,7 @@ pub(crate) struct OfflineDirectory {
     pub(crate) map: Option<ShardMap>,
     pub(crate) disks: Disks<RealFiles, RealLog>,
     /// When the node last wrote its log.
-    pub(crate) written: SystemTime,
+    pub(crate) last_written: SystemTime,
     /// Size of the checkpoints in bytes.
     pub(crate) bytes: u64,
     /// Where a recovery keeps the files that it skips.
@@ -86,12 +86,22 @@ impl OfflineDirectory {
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);
 
         let log_path = path.join("log");
-        let written = newest_file(&log_path).map_err(|error| disk_error("look at", &log_path, &error))?;
+        let last_written = newest_file(&log_path).map_err(|error| disk_error("look at", &log_path, &error))?;
         let checkpoints = path.join("checkpoints");
         let bytes = bytes_below(&checkpoints).map_err(|error| disk_error("look at", &checkpoints, &error))?;
 
         let disks = Disks { node, files, checkpoints: RealFiles::at(checkpoints), log: RealLog::at(log_path) };
-        Ok(Self { node, record, map, disks, written, bytes, aside: copies::next_directory(path), owner, lock: locked })
+        Ok(Self {
+            node,
+            record,
+            map,
+            disks,
+            last_written,
+            bytes,
+            aside: copies::next_directory(path),
+            owner,
+            lock: locked,
+        })
     }
 
     /// Copies these parts of the directory at `path` to [`Self::aside`].

@@ -36,7 +36,7 @@ const SLED_VALUE_BYTES_MAX: usize = 4 * 1024;
 pub(super) struct StoredIndexes {
     small: IndexStore,
     /// The directory of the others, which are named `REPLICA/HASH`.
-    bulky: PathBuf,
+    large_directory: PathBuf,
     failures: LogRateLimit,
 }
 
@@ -45,18 +45,18 @@ impl StoredIndexes {
     pub(super) fn open(root: &Path) -> Self {
         Self {
             small: IndexStore::open(root, Engine::Sled),
-            bulky: root.join("bulky"),
+            large_directory: root.join("bulky"),
             failures: LogRateLimit::default(),
         }
     }
 
     /// About the memory that all of them take.
     pub(super) fn bytes(&self) -> u64 {
-        bytes_below(&self.bulky).unwrap_or(0)
+        bytes_below(&self.large_directory).unwrap_or(0)
     }
 
     pub(super) fn replicas(&self) -> Vec<ReplicaId> {
-        let bulky = names(&self.bulky).into_iter().filter_map(|name| name.parse().ok().map(ReplicaId));
+        let bulky = names(&self.large_directory).into_iter().filter_map(|name| name.parse().ok().map(ReplicaId));
         bulky.chain(self.small.trees()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -111,7 +111,7 @@ impl StoredIndexes {
     }
 
     fn directory(&self, replica: ReplicaId) -> PathBuf {
-        self.bulky.join(replica.to_string())
+        self.large_directory.join(replica.to_string())
     }
 
     fn path(&self, replica: ReplicaId, hash: u128) -> PathBuf {

@@ -209,7 +209,7 @@ async fn stream_permits(
     let mut first = connection.first_streams.try_acquire();
     let mut of_port = None;
     if first.is_none() && method != Method::Watch {
-        of_port = Arc::clone(&memory.further_streams).try_acquire_owned().ok();
+        of_port = Arc::clone(&memory.extra_streams).try_acquire_owned().ok();
         if of_port.is_none() {
             first = Some(connection.first_streams.acquire().await.ok_or_else(no_memory_for_request)?);
         }
@@ -244,7 +244,7 @@ struct RequestBody {
     /// Bytes counted at the moment.
     counted: usize,
     /// Messages that have arrived completely.
-    whole: usize,
+    complete_messages: usize,
 }
 
 impl RequestBody {
@@ -259,7 +259,7 @@ impl RequestBody {
             missing: 0,
             received: 0,
             counted: 0,
-            whole: 0,
+            complete_messages: 0,
         }
     }
 
@@ -294,7 +294,7 @@ impl RequestBody {
                     self.received = 0;
                     self.prefix_bytes = 0;
                     if self.missing == 0 {
-                        self.whole += 1;
+                        self.complete_messages += 1;
                         whole_bytes += PREFIX_BYTES;
                     }
                 }
@@ -306,7 +306,7 @@ impl RequestBody {
             self.received += taken;
             piece = &piece[taken..];
             if self.missing == 0 {
-                self.whole += 1;
+                self.complete_messages += 1;
                 whole_bytes += PREFIX_BYTES + self.received;
             }
         }
@@ -324,7 +324,7 @@ impl RequestBody {
         let connection = self.call.connection();
         let memory = connection.port_memory();
         self.permits.is_some()
-            && self.whole == 0
+            && self.complete_messages == 0
             && self.missing > 0
             && memory.is_near_limit_with(0)
             && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
@@ -347,7 +347,7 @@ impl RequestBody {
             self.count(0);
         }
 
-        if self.whole == 1 {
+        if self.complete_messages == 1 {
             self.call.set_begun();
         }
         Poll::Ready(None)
@@ -411,7 +411,7 @@ impl Body for RequestBody {
         }
         // A call with a single message may run once the message is complete and nothing follows. A stream may run after
         // its greeting.
-        if self.whole > 1 || (is_over && self.whole == 1) {
+        if self.complete_messages > 1 || (is_over && self.complete_messages == 1) {
             self.call.set_begun();
         }
         polled

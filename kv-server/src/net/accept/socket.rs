@@ -76,7 +76,7 @@ pub(crate) struct SocketAcceptor {
 pub(crate) struct Socket {
     phase: Phase,
     /// Present at a node without TLS, until the first bytes have come.
-    unheard: Option<Arc<SocketAcceptor>>,
+    tls_detector: Option<Arc<SocketAcceptor>>,
 }
 
 enum Phase {
@@ -118,10 +118,10 @@ impl SocketAcceptor {
         let opener = Arc::clone(self);
         let state = Arc::clone(state);
         match self.tls.clone() {
-            None => Socket { phase: Phase::Open(self.plain(stream, &state)), unheard: Some(opener) },
+            None => Socket { phase: Phase::Open(self.plain(stream, &state)), tls_detector: Some(opener) },
             Some(tls) => {
                 let opening = async move { opener.open(stream, &tls, &state).await };
-                Socket { phase: Phase::Opening(Box::pin(opening)), unheard: None }
+                Socket { phase: Phase::Opening(Box::pin(opening)), tls_detector: None }
             }
         }
     }
@@ -222,7 +222,7 @@ impl Socket {
 
     /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
     pub(crate) fn detect_unexpected_tls(&mut self, bytes: &[u8], state: &ConnectionState) {
-        if let Some(opener) = self.unheard.take()
+        if let Some(opener) = self.tls_detector.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)
         {
             opener.record_failure(state, "the caller speaks TLS, and this node runs without; see --tls-cert");

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::support::locks::lock;
 
 /// Most gathered bytes. A further write waits until they are sent.
-const GATHERED_BYTES_MAX: usize = 16 * 1024;
+const COALESCED_BYTES_MAX: usize = 16 * 1024;
 
 /// A stream whose flush is put off to the end of the task's poll.
 pub(super) struct CoalescingStream<S>(Arc<Mutex<Buffered<S>>>);
@@ -78,10 +78,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     ) -> Poll<io::Result<usize>> {
         let mut buffered = lock(&self.0);
         let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
-        if buffered.unsent.len() + bytes > GATHERED_BYTES_MAX {
+        if buffered.unsent.len() + bytes > COALESCED_BYTES_MAX {
             ready!(buffered.poll_send(context))?;
         }
-        if bytes > GATHERED_BYTES_MAX {
+        if bytes > COALESCED_BYTES_MAX {
             return Pin::new(&mut buffered.stream).poll_write_vectored(context, slices);
         }
 
@@ -128,14 +128,14 @@ mod tests {
 
     #[tokio::test]
     async fn writes_of_any_length_reach_a_slow_reader_in_order() {
-        let lengths = [1, GATHERED_BYTES_MAX, 5, 3 * GATHERED_BYTES_MAX, 9_000, 9_000, 300];
+        let lengths = [1, COALESCED_BYTES_MAX, 5, 3 * COALESCED_BYTES_MAX, 9_000, 9_000, 300];
         let pieces = lengths.map(|length| (0..length).map(|index| (index % 251) as u8).collect::<Vec<_>>());
         let expected = pieces.concat();
         let (near, mut far) = duplex(100);
         tokio::spawn(coalesce_writes(near, |mut near| async move {
             for piece in pieces {
                 near.write_all(&piece).await.unwrap();
-                assert!(lock(&near.0).unsent.len() <= GATHERED_BYTES_MAX);
+                assert!(lock(&near.0).unsent.len() <= COALESCED_BYTES_MAX);
             }
             near.shutdown().await.unwrap();
         }));

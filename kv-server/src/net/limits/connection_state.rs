@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    memory::{LONG_BYTES, MemoryConsumer, PortMemory, StreamQueue, Usage},
+    memory::{LARGE_MESSAGE_BYTES, MemoryConsumer, PortMemory, StreamQueue, Usage},
     permit_queue::{PermitQueue, QueuePermit},
 };
 use crate::{
@@ -82,7 +82,7 @@ pub(crate) struct ConnectionState {
     /// Its permits of the port's limits.
     permits: Mutex<Vec<OwnedSemaphorePermit>>,
     /// Its place in the node's queue of scans. It has one, however many scans it opens.
-    pub(crate) scan_place: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) scan_slot: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
     is_aborted: AtomicBool,
     waker: AtomicWaker,
@@ -115,7 +115,7 @@ impl ConnectionState {
             queues: Mutex::default(),
             speaks_http2: AtomicBool::new(false),
             permits: Mutex::default(),
-            scan_place: Arc::default(),
+            scan_slot: Arc::default(),
             closing: CancellationToken::new(),
             is_aborted: AtomicBool::new(false),
             waker: AtomicWaker::new(),
@@ -273,7 +273,7 @@ impl ConnectionState {
             // The client may need this scan before it resumes its paused ones, as when it merges them. So after a short
             // wait, scans start one by one up to a higher limit.
             let headroom = if pause < MEMORY_BACKOFF_MAX { unsent } else { unsent.min(self.port.bytes_max() / 8) };
-            if unsent < LONG_BYTES || !self.port.is_near_limit_with(headroom) {
+            if unsent < LARGE_MESSAGE_BYTES || !self.port.is_near_limit_with(headroom) {
                 return first;
             }
             sleep(pause).await;

@@ -34,7 +34,7 @@ use crate::{net::limits::connection_state::ConnectionState, support::locks::lock
 
 /// Part of a full port that is closed at once when every connection was used, so that not every new connection has to
 /// search for one.
-const EVICTED_SHARE: usize = 256;
+const EVICTION_DIVISOR: usize = 256;
 /// Interval at which connections without a call are looked for.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -90,7 +90,7 @@ impl Evictor {
         if let Some(silent) = self.oldest_unused() {
             return self.close_all([&silent]);
         }
-        let count = (self.limits.connections_max / EVICTED_SHARE).max(1);
+        let count = (self.limits.connections_max / EVICTION_DIVISOR).max(1);
         let mut candidates: Vec<_> = self.open().into_iter().filter(|connection| !connection.is_closing()).collect();
         let mut idle: Vec<_> = candidates.iter().filter(|connection| connection.is_idle()).collect();
         if !idle.is_empty() {

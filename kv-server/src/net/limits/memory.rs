@@ -41,16 +41,16 @@ use crate::{
 /// Default limit of unread responses and open requests of all clients, in bytes.
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest limit that can be configured: a message for each of a few clients.
-pub(crate) const UNREAD_BYTES_LEAST: usize = 8 * 1024 * 1024;
+pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
 /// A shorter message does not wait for memory, unless its connection has many.
-pub(super) const LONG_BYTES: usize = 64 * 1024;
+pub(super) const LARGE_MESSAGE_BYTES: usize = 64 * 1024;
 /// A shorter value never waits: its call takes as much memory.
-pub(crate) const SHORT_BYTES: usize = 4 * 1024;
+pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
 /// A full port admits one value in this time. Clients that never read are thus closed, and can't stop all long gets.
 const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
 /// Streaming calls of a port beyond the first 256 of their connections. Each has about 10 KiB of buffers that the limit
 /// of bytes does not see. Watches have smaller ones, and don't count.
-const FURTHER_STREAMS_MAX: usize = 2_048;
+const EXTRA_STREAMS_MAX: usize = 2_048;
 /// Maximum number of a port's streaming calls that wait for permits. Further ones are rejected immediately.
 const WAITING_STREAMS_MAX: usize = 4_096;
 /// Refused calls of a port whose senders get time to stop. Further ones are reset at once.
@@ -109,8 +109,8 @@ pub(crate) struct PortMemory {
     /// Room that is promised to gets. It holds no memory yet, so nobody is closed for it.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Permits for [`FURTHER_STREAMS_MAX`], [`WAITING_STREAMS_MAX`] and [`DISCARDS_MAX`].
-    pub(crate) further_streams: Arc<Semaphore>,
+    /// Permits for [`EXTRA_STREAMS_MAX`], [`WAITING_STREAMS_MAX`] and [`DISCARDS_MAX`].
+    pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,
     /// Connections whose reading is slowed down at the moment.
@@ -131,7 +131,7 @@ impl PortMemory {
             request_bytes: AtomicUsize::new(0),
             reserved_bytes: AtomicUsize::new(0),
             bytes_max,
-            further_streams: Arc::new(Semaphore::new(FURTHER_STREAMS_MAX)),
+            extra_streams: Arc::new(Semaphore::new(EXTRA_STREAMS_MAX)),
             waiting_streams: Arc::new(Semaphore::new(WAITING_STREAMS_MAX)),
             discards: Arc::new(Semaphore::new(DISCARDS_MAX)),
             throttled: AtomicUsize::new(0),
@@ -160,7 +160,7 @@ impl PortMemory {
 
     /// Whether an answer of so many bytes should wait, if it can, because half of the limit would be in use.
     pub(crate) fn is_tight_for(&self, bytes: usize) -> bool {
-        bytes >= LONG_BYTES && self.bytes() + bytes > self.bytes_max / 2
+        bytes >= LARGE_MESSAGE_BYTES && self.bytes() + bytes > self.bytes_max / 2
     }
 
     /// Whether so many more bytes would fill over three quarters of the limit.
@@ -171,19 +171,20 @@ impl PortMemory {
     /// Checks whether a request that needs `bytes` more must be rejected. Unsent responses alone don't reject a small
     /// request, because reads wait for memory, and a burst of them must not get their connection's next calls rejected.
     pub(crate) fn is_full_of_requests_with(&self, bytes: usize) -> bool {
-        self.is_near_limit_with(bytes) && (bytes >= SHORT_BYTES || self.request_bytes() + bytes > self.bytes_max / 4)
+        self.is_near_limit_with(bytes)
+            && (bytes >= SMALL_VALUE_BYTES || self.request_bytes() + bytes > self.bytes_max / 4)
     }
 
     /// Whether a value may be sent to a reader for whom so many bytes wait already.
     ///
     /// A reader with a backlog gets as much as it leaves free, so the next reader always finds room too.
     pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
-        if bytes < SHORT_BYTES || unsent_bytes + bytes < LONG_BYTES {
+        if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < LARGE_MESSAGE_BYTES {
             return true;
         }
 
         let reserved = self.reserved_bytes.load(Ordering::Relaxed);
-        if unsent_bytes >= LONG_BYTES {
+        if unsent_bytes >= LARGE_MESSAGE_BYTES {
             return !self.is_near_limit_with(reserved + unsent_bytes + bytes);
         }
         self.bytes() + self.request_bytes() + reserved + bytes <= self.bytes_max / 8 * 7

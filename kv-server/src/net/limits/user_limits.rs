@@ -36,17 +36,17 @@ impl Clock for NodeClock {
 struct TokenBucket {
     limit: i128,
     /// The allowance that is left, which is negative while the user owes, and the time of that.
-    left: Mutex<(i128, Time)>,
+    balance: Mutex<(i128, Time)>,
 }
 
 impl TokenBucket {
     fn new(limit: u32, now: Time) -> Option<Self> {
         let limit = i128::from(limit);
-        (limit > 0).then(|| Self { limit, left: Mutex::new((limit * MILLION, now)) })
+        (limit > 0).then(|| Self { limit, balance: Mutex::new((limit * MILLION, now)) })
     }
 
     fn refill(&self, now: Time) -> MutexGuard<'_, (i128, Time)> {
-        let mut left = lock(&self.left);
+        let mut left = lock(&self.balance);
         let filled = left.0 + i128::from(now.micros_since(left.1)) * self.limit;
         *left = (filled.min(self.limit * MILLION), now.max(left.1));
         left

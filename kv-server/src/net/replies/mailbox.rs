@@ -36,7 +36,7 @@ use crate::{
     convert::unexpected_answer,
     net::limits::{
         connection_state::{ConnectionState, UnreadCharge},
-        memory::{PortMemory, SHORT_BYTES},
+        memory::{PortMemory, SMALL_VALUE_BYTES},
     },
     support::locks::lock,
     telemetry::metrics::Metrics,
@@ -65,8 +65,8 @@ pub(crate) struct WatchLimits {
 
 impl WatchLimits {
     /// The limits are so many thousandths of their defaults.
-    pub(crate) fn new(thousandths: usize, metrics: &Metrics) -> Arc<Self> {
-        let limits = (shrunk_bytes(WATCHES_MAX, thousandths), shrunk_bytes(FOLLOWED_MAX, thousandths));
+    pub(crate) fn new(scale_permille: usize, metrics: &Metrics) -> Arc<Self> {
+        let limits = (shrunk_bytes(WATCHES_MAX, scale_permille), shrunk_bytes(FOLLOWED_MAX, scale_permille));
         metrics
             .custom_gauge("kv_watches_max", "Limit of the open watches: above it new ones are refused.")
             .set(limits.0 as f64);
@@ -133,8 +133,9 @@ impl Backlog {
             return None;
         }
 
-        let is_over_budget =
-            |port: &PortMemory| port.is_tight_for(bytes) || (bytes >= SHORT_BYTES && port.is_near_limit_with(bytes));
+        let is_over_budget = |port: &PortMemory| {
+            port.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && port.is_near_limit_with(bytes))
+        };
         if *deferrals < DEFERRALS_MAX && port.is_some_and(|port| is_over_budget(port)) {
             *deferrals += 1;
             return None;

@@ -25,7 +25,7 @@ use crate::{
     convert::answer_to_result,
     net::limits::{
         connection_state::ConnectionState,
-        memory::{SHORT_BYTES, StreamQueue, no_memory_for_value},
+        memory::{SMALL_VALUE_BYTES, StreamQueue, no_memory_for_value},
     },
     support::locks::lock,
 };
@@ -120,7 +120,7 @@ impl ResponseSender {
         let mut result = answer_to_result(operation, result);
         let mut waiting = lock(&self.queue.waiting);
 
-        if value_bytes >= SHORT_BYTES {
+        if value_bytes >= SMALL_VALUE_BYTES {
             // The port counts results only from their flush on.
             let memory = self.queue.connection.port_memory();
             let unsent = waiting.read_bytes + waiting.bytes;

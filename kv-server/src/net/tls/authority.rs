@@ -31,7 +31,7 @@ use crate::{
 const AUTHORITY_DAYS: u32 = 3_650;
 const CERTIFICATE_DAYS: u32 = 365;
 /// Each node's certificate has these names too, for programs on its own machine.
-const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// An authority with its private key.
 pub struct Authority {
@@ -126,7 +126,7 @@ impl Authority {
         let mut names = hosts.iter().map(|host| Self::hosts(host)).collect::<Result<Vec<_>, _>>()?;
         let first =
             names.first().ok_or_else(|| config_error("a node's certificate needs a host"))?.replace([':', '*'], "_");
-        names.extend(OWN_MACHINE.into_iter().chain([NODE_NAME]).map(str::to_owned));
+        names.extend(LOOPBACK_NAMES.into_iter().chain([NODE_NAME]).map(str::to_owned));
         names.sort();
         names.dedup();
         let mut params = params(NODE_NAME, names, CERTIFICATE_DAYS)?;

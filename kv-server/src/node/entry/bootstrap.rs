@@ -24,7 +24,7 @@ pub(crate) struct BootstrapDriver {
     directory: DataDirectory,
     shared: Arc<Shared>,
     /// Outputs from the start that are carried out once the event loop runs.
-    first: Vec<BootstrapOutput>,
+    initial_outputs: Vec<BootstrapOutput>,
     /// Configuration, description and entropy, for a listed node that has to join after all.
     as_joiner: Box<(Config, NodeDescription, u128)>,
 }
@@ -59,7 +59,7 @@ impl BootstrapDriver {
         } else {
             Bootstrapper::new(start)
         };
-        let (bootstrapper, first) = begun.map_err(|error| {
+        let (bootstrapper, initial_outputs) = begun.map_err(|error| {
             let was_used = directory.identity().is_some();
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
             Failure::new(trouble, error.message().to_owned())
@@ -70,7 +70,7 @@ impl BootstrapDriver {
         shared.peering.starts.count_start(&directory, entropy as u64)?;
         // Incarnations are hashes of the entropy, and that of the joiner must be none that the founding has seen.
         let as_joiner = Box::new((config.clone(), own.clone(), !entropy));
-        Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), first, as_joiner })
+        Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), initial_outputs, as_joiner })
     }
 
     pub(super) fn on_member_handshake(&mut self, cluster: ClusterId) {
@@ -97,7 +97,7 @@ impl BootstrapDriver {
 
     /// Carries out the outputs from the start. Returns `true` once the cluster is founded.
     pub(super) fn start(&mut self, peers: &Peers) -> bool {
-        let outputs = std::mem::take(&mut self.first);
+        let outputs = std::mem::take(&mut self.initial_outputs);
         self.perform(outputs, peers)
     }
 

@@ -51,7 +51,7 @@ pub(crate) struct JoinDriver {
     shared: Arc<Shared>,
     file: JoinerFile,
     /// Addresses for peers of the nodes to ask.
-    ask: Vec<String>,
+    seed_addresses: Vec<String>,
     request: v1::JoinRequest,
 }
 
@@ -84,7 +84,7 @@ impl JoinDriver {
         }
         let incarnation = id_to_wire(file.incarnation.0);
         let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
-        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.seed_addresses(), request })
+        Ok(Self { directory, shared: Arc::clone(shared), file, seed_addresses: config.seed_addresses(), request })
     }
 
     pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
@@ -94,7 +94,7 @@ impl JoinDriver {
 
     /// Begins to ask.
     pub(super) fn start(&self) {
-        let addresses = self.ask.clone();
+        let addresses = self.seed_addresses.clone();
         let request = self.request.clone();
         self.shared.spawn("the request to join", |shared| async move {
             join_with_retries(&shared, &addresses, &request).await

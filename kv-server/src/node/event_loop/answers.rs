@@ -26,7 +26,7 @@ pub(super) struct ResponseDispatcher {
     metrics: Arc<Metrics>,
     vitals: Arc<Vitals>,
     /// Requests to skip before the next sample.
-    gap: u32,
+    until_next_sample: u32,
     pending: PendingRequests,
     slow: SlowRequests,
     /// Streams with results that are not flushed yet.
@@ -41,7 +41,7 @@ impl ResponseDispatcher {
         let inbox = Arc::clone(&shared.inbox);
         let metrics = Arc::clone(&shared.metrics);
         let vitals = Arc::clone(&shared.vitals);
-        Self { inbox, metrics, vitals, gap: 0, pending, slow, unflushed_streams, call_results }
+        Self { inbox, metrics, vitals, until_next_sample: 0, pending, slow, unflushed_streams, call_results }
     }
 
     /// Number of requests that wait for the core.
@@ -52,7 +52,7 @@ impl ResponseDispatcher {
     /// Gives a request its id, and returns it for the core.
     pub(super) fn register(&mut self, pending: PendingRequest, mut request: Request) -> Request {
         // Only some requests are sampled for the vitals. Each sample says how many to skip.
-        self.gap = self.gap.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
+        self.until_next_sample = self.until_next_sample.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
         request
     }

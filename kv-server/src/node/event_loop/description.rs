@@ -12,12 +12,12 @@ pub(crate) struct OwnDescription {
     /// Whether it also keeps the weight that the map has.
     keeps_weight: bool,
     /// The description that the core has got last.
-    told: Option<NodeDescription>,
+    last_reported: Option<NodeDescription>,
 }
 
 impl OwnDescription {
     pub(crate) fn new(configured: NodeDescription, config: &Config) -> Self {
-        Self { configured, keeps_weight: config.weight == 1 && !config.sets_weight, told: None }
+        Self { configured, keeps_weight: config.weight == 1 && !config.sets_weight, last_reported: None }
     }
 
     /// The request with which this node would join a cluster.
@@ -36,6 +36,6 @@ impl OwnDescription {
             weight: if self.keeps_weight { recorded.weight } else { configured.weight },
             ..configured.clone()
         };
-        (self.told.as_ref() != Some(&own)).then(|| Input::Describe(self.told.insert(own).clone()))
+        (self.last_reported.as_ref() != Some(&own)).then(|| Input::Describe(self.last_reported.insert(own).clone()))
     }
 }

@@ -13,7 +13,7 @@ use crate::shared::Shared;
 const ADDRESSES_MICROS: u64 = 10_000_000;
 /// The readiness of a node that is ready is checked every so many ticks. One that is not ready is checked at every
 /// tick.
-const LOOK_TICKS: u32 = 10;
+const CHECK_INTERVAL_TICKS: u32 = 10;
 
 /// Decides whether a node is ready.
 ///
@@ -39,7 +39,7 @@ impl Readiness {
     pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
-        if !self.ticks_ready.is_multiple_of(LOOK_TICKS) {
+        if !self.ticks_ready.is_multiple_of(CHECK_INTERVAL_TICKS) {
             return None;
         }
 

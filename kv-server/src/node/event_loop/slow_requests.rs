@@ -18,7 +18,7 @@ const LOGGED_MICROS: u64 = 1_000_000;
 #[derive(Default)]
 pub(crate) struct SlowRequests {
     log_limit: LogRateLimit,
-    note_limit: LogRateLimit,
+    vitals_limit: LogRateLimit,
 }
 
 impl SlowRequests {
@@ -40,7 +40,7 @@ impl SlowRequests {
             tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
         }
         // A request that is logged goes into the vitals in any case, so that the two agree.
-        if self.note_limit.check().or(logged).is_some() {
+        if self.vitals_limit.check().or(logged).is_some() {
             let seconds = clock::seconds();
             let method = what.to_owned();
             vitals.record_slow(v1::SlowOperation { seconds, method, shard: shard.0, took_ms, succeeded });

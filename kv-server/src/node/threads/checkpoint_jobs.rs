@@ -23,20 +23,23 @@ use kv_core::checkpoint::job::CheckpointJob;
 /// The sending half, for the event loop.
 pub(crate) struct JobSender {
     jobs: Sender<CheckpointJob>,
-    scrub_waits: Arc<AtomicBool>,
+    is_scrub_queued: Arc<AtomicBool>,
 }
 
 /// The receiving half, for the checkpoint thread.
 pub(crate) struct JobReceiver {
     jobs: Receiver<CheckpointJob>,
-    scrub_waits: Arc<AtomicBool>,
+    is_scrub_queued: Arc<AtomicBool>,
 }
 
 /// Creates both halves.
 pub(crate) fn channel() -> (JobSender, JobReceiver) {
     let (sender, receiver) = mpsc::channel();
-    let scrub_waits = Arc::new(AtomicBool::new(false));
-    (JobSender { jobs: sender, scrub_waits: Arc::clone(&scrub_waits) }, JobReceiver { jobs: receiver, scrub_waits })
+    let is_scrub_queued = Arc::new(AtomicBool::new(false));
+    (
+        JobSender { jobs: sender, is_scrub_queued: Arc::clone(&is_scrub_queued) },
+        JobReceiver { jobs: receiver, is_scrub_queued },
+    )
 }
 
 impl JobSender {
@@ -45,7 +48,7 @@ impl JobSender {
     /// # Errors
     /// If the receiver is gone.
     pub(crate) fn send(&self, job: CheckpointJob) -> Result<(), SendError<()>> {
-        let is_one_too_many = is_scrub(&job) && self.scrub_waits.swap(true, Ordering::Relaxed);
+        let is_one_too_many = is_scrub(&job) && self.is_scrub_queued.swap(true, Ordering::Relaxed);
         if is_one_too_many { Ok(()) } else { self.jobs.send(job).map_err(|_| SendError(())) }
     }
 }
@@ -69,7 +72,7 @@ impl JobReceiver {
 
     fn mark_dequeued(&self, job: &CheckpointJob) {
         if is_scrub(job) {
-            self.scrub_waits.store(false, Ordering::Relaxed);
+            self.is_scrub_queued.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -91,7 +91,7 @@ fn run(
     stop: &StopSignal,
     measure: impl Fn(&Worker, &[CheckpointEvent]),
 ) {
-    let mut pauses = BackgroundThrottle::new(Instant::now());
+    let mut throttle = BackgroundThrottle::new(Instant::now());
     let mut checked = Instant::now();
     while !stop.is_abrupt() {
         if checked.elapsed() >= CHECK_INTERVAL {
@@ -122,14 +122,14 @@ fn run(
         // A pause ends the round, so that the worker sees jobs that arrive meanwhile before its next step.
         let can_wait = worker.can_wait();
         let began = Instant::now();
-        if can_wait && let Some(pause) = pauses.take() {
+        if can_wait && let Some(pause) = throttle.take() {
             thread::sleep(pause);
             continue;
         }
 
         let events = worker.step().events;
         if can_wait {
-            pauses.count_step(began, Instant::now(), clock::cpu_of_other_threads);
+            throttle.count_step(began, Instant::now(), clock::cpu_of_other_threads);
         }
         measure(worker, &events);
 

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
-const SLOW: Duration = Duration::from_millis(500);
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 
 /// The time between two steps of giving up shortened segments.
 const VACATE_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ pub(crate) fn start(
 }
 
 fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
-    let slow = SlowStepLogger::new(SLOW);
+    let slow = SlowStepLogger::new(SLOW_SYNC);
     let mut is_disk_full = false;
     prepare(log, &slow, &mut is_disk_full)?;
     let waits = LogRateLimit::default();

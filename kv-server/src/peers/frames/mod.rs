@@ -33,7 +33,7 @@ const LENGTH_BYTES: usize = 4;
 /// Least room for a read. Decoded messages share the buffer that they came in, and keep it alive.
 const READ_BYTES: usize = 8 * 1024;
 /// A sender gives a larger buffer back at its next tick.
-const KEPT_BYTES_MAX: usize = 64 * 1024;
+const RETAINED_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Most empty frames that may arrive at once. More end the connection: a caller gives up long before it has sent so many in vain.
 const EMPTY_FRAMES_MAX: usize = 64;
 /// Shortest time between two signs of life of the callee.
@@ -73,21 +73,14 @@ struct FrameReader {
     codec: LengthDelimitedCodec,
     keepalive: KeepaliveTimeout,
     ticker: Interval,
-    silent_ticks: u32,
+    idle_ticks: u32,
     empty_frames_max: usize,
 }
 
 impl FrameReader {
     fn new(keepalive: KeepaliveTimeout, empty_frames_max: usize) -> Self {
         let codec = LengthDelimitedCodec::builder().max_frame_length(PEER_MESSAGE_BYTES_MAX).new_codec();
-        Self {
-            buffer: BytesMut::new(),
-            codec,
-            keepalive,
-            ticker: keepalive.ticker(),
-            silent_ticks: 0,
-            empty_frames_max,
-        }
+        Self { buffer: BytesMut::new(), codec, keepalive, ticker: keepalive.ticker(), idle_ticks: 0, empty_frames_max }
     }
 
     /// The next envelope that has arrived whole.
@@ -109,15 +102,15 @@ impl FrameReader {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
             self.buffer.reserve(READ_BYTES);
         }
-        while self.silent_ticks < self.keepalive.ticks {
+        while self.idle_ticks < self.keepalive.ticks {
             tokio::select! {
                 // Bytes that have arrived win over a tick, so a stall of this node is not taken for the peer's silence.
                 biased;
                 read = from.read_buf(&mut self.buffer) => {
-                    self.silent_ticks = 0;
+                    self.idle_ticks = 0;
                     return read.map_err(io_error_status);
                 }
-                _ = self.ticker.tick() => self.silent_ticks += 1,
+                _ = self.ticker.tick() => self.idle_ticks += 1,
             }
         }
         Err(Status::unavailable(KEEPALIVE_TIMED_OUT))
@@ -196,7 +189,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
                     envelope = envelopes.next() => envelope,
                     _ = ticker.tick() => {
                         buffer.clear();
-                        buffer.shrink_to(KEPT_BYTES_MAX);
+                        buffer.shrink_to(RETAINED_BUFFER_BYTES_MAX);
                         Some(v1::Envelope::default())
                     }
                 };
@@ -221,7 +214,7 @@ pub(super) struct InboundConnection<S> {
     reader: FrameReader,
     state: Arc<ConnectionState>,
     counted_bytes: usize,
-    answered: Instant,
+    last_keepalive: Instant,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
@@ -234,7 +227,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
         }
         state.count_complete(PREFACE.len());
         // The greeting must be the first frame.
-        Ok(Self { stream, reader: FrameReader::new(CALLEE, 0), state, counted_bytes: 0, answered: Instant::now() })
+        Ok(Self {
+            stream,
+            reader: FrameReader::new(CALLEE, 0),
+            state,
+            counted_bytes: 0,
+            last_keepalive: Instant::now(),
+        })
     }
 
     /// The next envelope; `None` at the end of the connection.
@@ -258,7 +257,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
             }
 
             // Any bytes get an answer, so that the caller sees progress in the middle of a long frame.
-            if self.answered.elapsed() >= KEEPALIVE_REPLY_INTERVAL {
+            if self.last_keepalive.elapsed() >= KEEPALIVE_REPLY_INTERVAL {
                 self.answer(&v1::Envelope::default()).await?;
             }
         }
@@ -266,7 +265,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
 
     /// Sends an envelope to the caller.
     pub(super) async fn answer(&mut self, envelope: &v1::Envelope) -> Result<(), Status> {
-        self.answered = Instant::now();
+        self.last_keepalive = Instant::now();
         let written = timeout(CALLEE.tick, write(&mut self.stream, &mut Vec::new(), envelope)).await;
         written.unwrap_or_else(|_| Err(Status::unavailable("the peer does not read")))
     }

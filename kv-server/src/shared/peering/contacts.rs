@@ -24,7 +24,7 @@ const REASONS_MAX: usize = 8;
 /// Time for which a peer may be away without a warning. A restart takes less.
 pub(crate) const OUTAGE_GRACE_MICROS: u64 = 30_000_000;
 /// Refusals that are further apart than this belong to different streaks.
-const APART_MICROS_MAX: u64 = 5_000_000;
+const STREAK_GAP_MICROS_MAX: u64 = 5_000_000;
 
 /// A peer that this node does not reach at one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl FailureStreak {
 
     /// Notes the trouble once more, and returns for how many microseconds it has lasted.
     pub(super) fn record(&mut self, now: Time) -> u64 {
-        if now.micros_since(std::mem::replace(&mut self.last, now)) > APART_MICROS_MAX {
+        if now.micros_since(std::mem::replace(&mut self.last, now)) > STREAK_GAP_MICROS_MAX {
             self.since = now;
         }
         now.micros_since(self.since)
@@ -89,7 +89,7 @@ pub(crate) struct PeerContacts {
     refused_by: Mutex<BTreeMap<NodeId, String>>,
     /// Refused callers, by the node id that they claim.
     refused: Mutex<BTreeMap<u64, RefusedCaller>>,
-    was_called: AtomicBool,
+    had_inbound_peer: AtomicBool,
     /// The quickest answer of each peer to a greeting.
     handshake_times: Mutex<BTreeMap<NodeId, Duration>>,
     rechecks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
@@ -221,12 +221,12 @@ impl PeerContacts {
     /// Notes that a caller was accepted.
     pub(crate) fn record_accepted_caller(&self, from: NodeId) {
         lock(&self.refused).remove(&from.0);
-        self.was_called.store(true, Ordering::Relaxed);
+        self.had_inbound_peer.store(true, Ordering::Relaxed);
     }
 
     /// Whether any peer has connected to this node since its start.
     pub(crate) fn had_inbound_peer(&self) -> bool {
-        self.was_called.load(Ordering::Relaxed)
+        self.had_inbound_peer.load(Ordering::Relaxed)
     }
 }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use kv_core::{
     disk::DiskError,
-    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, Start, Starts},
+    identity::{ClusterIncarnation, INCREMENT_INTERVAL_MICROS, Introduction, Refusal, Start, Starts},
     types::NodeId,
 };
 use kv_proto::v1;
@@ -30,7 +30,7 @@ pub(crate) struct DirectoryStarts {
     changing: tokio::sync::Mutex<()>,
     files: SmallFiles,
     /// Peers whose main connection from here is open, with the run that answers on it.
-    answering: Mutex<BTreeMap<NodeId, u64>>,
+    connected: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 /// A start of a peer counts as running until this is dropped.
@@ -41,14 +41,14 @@ pub(crate) struct ConnectedGuard<'a> {
 
 impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.starts.answering).remove(&self.peer);
+        lock(&self.starts.connected).remove(&self.peer);
     }
 }
 
 impl DirectoryStarts {
     pub(super) fn new(files: SmallFiles) -> Self {
-        let (known, changing, answering) = Default::default();
-        Self { known, changing, files, answering }
+        let (known, changing, connected) = Default::default();
+        Self { known, changing, files, connected }
     }
 
     /// Counts a new start of the directory and syncs it, before any peer is greeted.
@@ -96,18 +96,18 @@ impl DirectoryStarts {
 
     /// Notes that this start of a peer answers on the main connection.
     pub(crate) fn mark_connected(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
-        lock(&self.answering).insert(peer, start.run);
+        lock(&self.connected).insert(peer, start.run);
         ConnectedGuard { starts: self, peer }
     }
 
     /// Whether this peer answers on its main connection.
     pub(crate) fn is_connected(&self, peer: NodeId) -> bool {
-        lock(&self.answering).contains_key(&peer)
+        lock(&self.connected).contains_key(&peer)
     }
 
     /// The peers that answer on their main connections.
     pub(crate) fn connected_peers(&self) -> Vec<NodeId> {
-        lock(&self.answering).keys().copied().collect()
+        lock(&self.connected).keys().copied().collect()
     }
 
     /// Waits until another start of the peer is seen.
@@ -161,7 +161,7 @@ impl DirectoryStarts {
         let _changing = self.changing.lock().await;
         let mut starts = self.known.borrow().clone();
         let known = starts.known(peer).map(|known| known.run);
-        let answers = lock(&self.answering).get(&peer).copied();
+        let answers = lock(&self.connected).get(&peer).copied();
         if let Ok(map) = view.known_map() {
             starts.make_room(|known| known == peer || map.node(known).is_some());
         }
@@ -183,7 +183,7 @@ impl DirectoryStarts {
     /// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
     pub(crate) async fn increment_periodically(&self, stop: &StopSignal) {
         loop {
-            sleep(Duration::from_micros(COUNT_MICROS)).await;
+            sleep(Duration::from_micros(INCREMENT_INTERVAL_MICROS)).await;
             let _changing = self.changing.lock().await;
             let mut starts = self.known.borrow().clone();
             starts.count_up();

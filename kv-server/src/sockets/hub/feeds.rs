@@ -26,7 +26,7 @@ use crate::sockets::protocol::{
 /// A feed outlives its last socket by this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A feed starts where its first socket does, if that is at most so many messages before the end.
-const START_BEHIND_MAX: u64 = 128;
+const START_LAG_MAX: u64 = 128;
 /// A feed reports at most one temporary error in this time.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ pub(crate) struct Feed {
     /// Wakes the followers when one of the fields above changes.
     pub(crate) changed: Notify,
     followers: Cell<usize>,
-    last_left: Cell<Instant>,
+    last_follower_left_at: Cell<Instant>,
 }
 
 /// A feed with its task, which ends when this is dropped.
@@ -79,7 +79,7 @@ impl Deref for FeedHandle {
 impl Drop for FeedHandle {
     fn drop(&mut self) {
         self.followers.update(|count| count - 1);
-        self.last_left.set(Instant::now());
+        self.last_follower_left_at.set(Instant::now());
     }
 }
 
@@ -98,7 +98,7 @@ impl Hub {
         }
 
         let behind = subscriber.stored_at_start()[0].end.saturating_sub(cursor_of(&subscriber).next);
-        if behind > START_BEHIND_MAX {
+        if behind > START_LAG_MAX {
             let at_end = topic.subscribe().await?;
             if at_end.position().topic_id() == topic_id {
                 subscriber = at_end;
@@ -136,7 +136,7 @@ impl Hub {
             fatal_error: OnceCell::new(),
             changed: Notify::new(),
             followers: Cell::new(0),
-            last_left: Cell::new(Instant::now()),
+            last_follower_left_at: Cell::new(Instant::now()),
         });
         let follower = FeedHandle::of(&feed);
         let task = spawn_local(self.clone().fill(feed.clone(), subscriber)).abort_handle();
@@ -183,7 +183,7 @@ impl Hub {
 
     fn end_feeds_idle_for(&self, time: Duration) {
         self.feeds.borrow_mut().retain(|_, RunningFeed { feed, .. }| {
-            let is_needed = feed.followers.get() > 0 || feed.last_left.get().elapsed() < time;
+            let is_needed = feed.followers.get() > 0 || feed.last_follower_left_at.get().elapsed() < time;
             is_needed && feed.fatal_error.get().is_none()
         });
     }

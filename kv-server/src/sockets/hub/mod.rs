@@ -36,11 +36,11 @@ use crate::support::log_rate_limit::LogRateLimit;
 /// The hub looks at its memory and its feeds so often.
 const TICK: Duration = Duration::from_millis(500);
 /// It forgets idle users after so many ticks.
-const USER_TICKS: u64 = 20;
+const USER_EVICTION_TICKS: u64 = 20;
 /// So many sockets read older messages of rooms at once.
 const CONCURRENT_CATCH_UPS_MAX: usize = 64;
 /// The topics whose partitions the server remembers. A publish to another topic costs one more read.
-const TOPICS_KEPT: NonZeroUsize = NonZeroUsize::new(20_000).expect("it is not zero");
+const TOPIC_CACHE_CAPACITY: NonZeroUsize = NonZeroUsize::new(20_000).expect("it is not zero");
 
 /// The figures of a socket server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -106,7 +106,7 @@ pub(crate) struct Hub {
     pub(super) catch_ups: Cell<u64>,
     refusals: Cell<u64>,
     /// Strangers have a log limit of their own, so that they can't hide the refusals of users.
-    stranger_log: LogRateLimit,
+    anonymous_log: LogRateLimit,
     user_log: LogRateLimit,
     error_log: LogRateLimit,
 }
@@ -125,7 +125,7 @@ impl Hub {
             users: RefCell::default(),
             tickets: RefCell::default(),
             can_read_tickets: Cell::new(false),
-            topics: RefCell::new(LruCache::new(TOPICS_KEPT)),
+            topics: RefCell::new(LruCache::new(TOPIC_CACHE_CAPACITY)),
             feeds: RefCell::default(),
             catch_up_turns: Semaphore::new(CONCURRENT_CATCH_UPS_MAX),
             streams: Rc::default(),
@@ -139,7 +139,7 @@ impl Hub {
             events: Cell::new(0),
             catch_ups: Cell::new(0),
             refusals: Cell::new(0),
-            stranger_log: LogRateLimit::default(),
+            anonymous_log: LogRateLimit::default(),
             user_log: LogRateLimit::default(),
             error_log: LogRateLimit::default(),
         });
@@ -154,7 +154,7 @@ impl Hub {
         for tick in 1_u64.. {
             sleep(TICK).await;
             self.evict_and_shrink_feeds();
-            if tick.is_multiple_of(USER_TICKS) {
+            if tick.is_multiple_of(USER_EVICTION_TICKS) {
                 self.users.borrow_mut().retain(|_, user| !user.is_idle());
             }
 
@@ -217,7 +217,7 @@ impl Hub {
     /// Logs a refusal, because the nodes' audit knows only the server's own user. `user` is empty for a stranger.
     pub(super) fn log_refusal(&self, address: SocketAddr, user: &str, reason: &str) {
         self.refusals.update(|count| count + 1);
-        let limit = if user.is_empty() { &self.stranger_log } else { &self.user_log };
+        let limit = if user.is_empty() { &self.anonymous_log } else { &self.user_log };
         if let Some(suppressed) = limit.check() {
             tracing::info!(%address, user, reason, suppressed, "the server has refused a socket or a call");
         }

@@ -19,7 +19,7 @@ use super::{Hub, account::Account};
 /// The time for TLS, the upgrade and `hello` together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// No younger socket gives way. When a server dies, its clients come at once, and would otherwise push each other out.
-const ANONYMOUS_MIN: Duration = Duration::from_secs(1);
+const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// The way in which a socket ends.
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ impl Hub {
     /// Admits a new connection, or says why not. While it waits, further connections queue in the kernel.
     pub(crate) async fn admit(self: &Rc<Self>, address: SocketAddr) -> Result<AdmittedSocket, &'static str> {
         while let Some(oldest) = self.eviction_candidate() {
-            if timeout_at(oldest.accepted + ANONYMOUS_MIN, self.socket_left.notified()).await.is_err() {
+            if timeout_at(oldest.accepted + EVICTION_AGE_MIN, self.socket_left.notified()).await.is_err() {
                 let was_anonymous = self.anonymous.borrow_mut().remove(&oldest.number).is_some();
                 if was_anonymous {
                     oldest.close(CloseCode::SERVICE_OVERLOAD, "too many sockets have not sent hello; connect again");

@@ -26,15 +26,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failure of the watch, and the shortest one after a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// While the watch can't start, the sockets read their tickets so often. A running watch reports failures as often.
-const UNWATCHED_MAX: Duration = Duration::from_secs(30);
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// When all sockets must read their tickets, they do so at this distance on average.
 const READ_SPACING: Duration = Duration::from_micros(200);
 /// A socket stays open for so long while its ticket may have changed, and can't be read.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A socket reads even a permanent ticket again after this time.
-const UNREAD_MAX: Duration = Duration::from_secs(3600);
+const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// The nodes count time in ticks, so a ticket can show the same few milliseconds twice.
-const UNREAD_MIN: Duration = Duration::from_millis(50);
+const REREAD_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// The news of the watch for one socket.
 #[derive(Default)]
@@ -145,7 +145,7 @@ impl Ticket {
 pub(crate) const TICKET_ENDED: &str = "the ticket has expired, or was changed or revoked; get a new one";
 
 fn expiry_of(entry: &KeyEntry, asked: Instant) -> Instant {
-    asked + entry.ttl.unwrap_or(UNREAD_MAX).clamp(UNREAD_MIN, UNREAD_MAX)
+    asked + entry.ttl.unwrap_or(REREAD_INTERVAL_MAX).clamp(REREAD_INTERVAL_MIN, REREAD_INTERVAL_MAX)
 }
 
 fn rights_of(entry: &KeyEntry) -> std::result::Result<Rights, String> {
@@ -183,7 +183,7 @@ impl Hub {
                 }
             }
 
-            if alerted.elapsed() >= UNWATCHED_MAX {
+            if alerted.elapsed() >= FALLBACK_POLL_INTERVAL {
                 self.notify_all();
                 alerted = Instant::now();
             }

@@ -58,7 +58,7 @@ pub(super) struct Caller {
     pub(super) rights: Rights,
     /// The user's limits, and this socket's place among the user's. A ticket with `all` has neither.
     user: Option<(Rc<User>, Charge)>,
-    pub(super) allowance: SocketLimits,
+    pub(super) limits: SocketLimits,
     pub(super) outbox: Outbox,
 
     /// The open calls, and the streams that are still opening.
@@ -80,7 +80,7 @@ impl Caller {
     /// Fails if the ticket's user is at a limit.
     pub(super) fn new(AdmittedSocket { hub, socket }: &AdmittedSocket, rights: Rights) -> Result<Self> {
         let user = if rights.all { None } else { Some(hub.admit_user(&rights.user)?) };
-        let allowance = if rights.all {
+        let limits = if rights.all {
             SocketLimits {
                 request_bytes: BACKEND_REQUEST_BYTES,
                 open_calls: 1_024,
@@ -110,11 +110,11 @@ impl Caller {
             streams: RefCell::default(),
             publishes: Queues::default(),
             last_write: LastWrite::default(),
-            catch_up_turns: Semaphore::new(allowance.batches),
+            catch_up_turns: Semaphore::new(limits.batches),
             read_turn: Semaphore::new(1),
             batch_memory: socket.memory.child(),
             is_drained: Cell::new(false),
-            allowance,
+            limits,
         })
     }
 
@@ -143,7 +143,7 @@ impl Caller {
 
     /// The cluster's errors name nodes, addresses and the server's own user. Only backends and the log get their text.
     pub(super) fn redact(&self, mut failure: Failure) -> Failure {
-        if self.rights.all || !failure.is_of_cluster {
+        if self.rights.all || !failure.is_from_cluster {
             return failure;
         }
         let cause = match failure.kind {

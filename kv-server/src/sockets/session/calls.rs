@@ -97,7 +97,7 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
         _ => deferred.unwrap_or(call),
     };
 
-    let limit = caller.allowance.open_calls;
+    let limit = caller.limits.open_calls;
     if caller.open_calls.used() >= limit {
         return Err(Failure::overloaded(format!("the socket has {limit} open calls; wait for their answers")));
     }

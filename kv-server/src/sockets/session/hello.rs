@@ -54,12 +54,12 @@ pub(super) async fn handshake(
     }
 
     admitted.leave_anonymous();
-    connection.limit_messages(caller.allowance.request_bytes);
+    connection.limit_messages(caller.limits.request_bytes);
     let limits = Object::default()
-        .with("request_bytes", caller.allowance.request_bytes)
-        .with("open_calls", caller.allowance.open_calls)
-        .with("streams", caller.allowance.streams)
-        .with("batch_messages", caller.allowance.batch_messages);
+        .with("request_bytes", caller.limits.request_bytes)
+        .with("open_calls", caller.limits.open_calls)
+        .with("streams", caller.limits.streams)
+        .with("batch_messages", caller.limits.batch_messages);
     let holder = Object::default().with("user", caller.rights.user.as_str()).with("all", caller.rights.all);
     caller.answer(&id, Ok(holder.with("chains", true).with("limits", limits).into()));
     Ok((Rc::new(caller), ticket))

@@ -41,14 +41,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A socket is closed if the server has read no message from it for so long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server takes a socket's calls for so long after `leave`.
-const LEAVE_MAX: Duration = Duration::from_secs(10);
+const LEAVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A blocked socket then has so long to take its last answers.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// When a ticket ends, the calls that it has admitted have so long to finish.
 const FINAL_CALLS_TIMEOUT: Duration = Duration::from_secs(3);
-const DRAIN_CHECK: Duration = Duration::from_millis(100);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Other sockets get their turn after so many messages of one.
-const READS_AT_ONCE: usize = 16;
+const READS_PER_POLL_MAX: usize = 16;
 /// Refusals and pongs cost time too. So the server reads at most so many times a user's rates from a socket.
 const INTAKE_FACTOR: usize = 10;
 
@@ -98,12 +98,12 @@ struct Session {
     /// Streams and timers.
     jobs: FuturesUnordered<Job>,
     calls: FuturesUnordered<Job>,
-    last_heard: Instant,
+    last_received: Instant,
     read_buffer: Charge,
     message_intake: RateLimiter,
     byte_intake: RateLimiter,
     /// Holds reading back while the socket is beyond these two rates.
-    intake_pause: Option<Pin<Box<Sleep>>>,
+    intake_throttle: Option<Pin<Box<Sleep>>>,
 }
 
 impl Session {
@@ -118,11 +118,11 @@ impl Session {
         Self {
             jobs,
             calls: FuturesUnordered::new(),
-            last_heard: Instant::now(),
+            last_received: Instant::now(),
             read_buffer: caller.socket.memory.charge(0),
             message_intake: RateLimiter::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
             byte_intake: RateLimiter::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR)),
-            intake_pause: None,
+            intake_throttle: None,
             caller,
         }
     }
@@ -134,7 +134,7 @@ impl Session {
         // This check comes before reading. A server that was frozen must not run a publish that its client has resent
         // elsewhere so long ago that the topic has forgotten the id.
         let now = Instant::now();
-        if now - self.last_heard >= IDLE_TIMEOUT {
+        if now - self.last_received >= IDLE_TIMEOUT {
             return Poll::Ready(CloseReason::ByServer(
                 CloseCode::GOING_AWAY,
                 "the socket was silent or blocked for a minute",
@@ -170,10 +170,10 @@ impl Session {
 
     /// Reads requests, and starts their calls.
     fn poll_requests(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
-        for _ in 0..READS_AT_ONCE {
-            if let Some(pause) = &mut self.intake_pause {
+        for _ in 0..READS_PER_POLL_MAX {
+            if let Some(pause) = &mut self.intake_throttle {
                 ready!(pause.as_mut().poll(context));
-                self.intake_pause = None;
+                self.intake_throttle = None;
             }
 
             match ready!(connection.poll_receive(context)) {
@@ -186,14 +186,14 @@ impl Session {
                 Ok(_) => {}
                 Err(ending) => return Poll::Ready(ending),
             }
-            self.last_heard = Instant::now();
+            self.last_received = Instant::now();
 
             let bytes = connection.take_read_bytes();
             if !self.caller.rights.all {
                 self.message_intake.spend(1);
                 self.byte_intake.spend(bytes);
                 let pause = self.message_intake.delay().max(self.byte_intake.delay());
-                self.intake_pause = pause.map(|pause| Box::pin(sleep(pause)));
+                self.intake_throttle = pause.map(|pause| Box::pin(sleep(pause)));
             }
         }
         context.waker().wake_by_ref();
@@ -231,15 +231,15 @@ async fn send_heartbeats(caller: Rc<Caller>) {
 async fn leave(caller: Rc<Caller>) {
     caller.hub.wait_for_drain_turn().await;
     caller.outbox.push(Message::text(LEAVE));
-    sleep(LEAVE_MAX).await;
+    sleep(LEAVE_GRACE_PERIOD).await;
     caller.is_drained.set(true);
 
     while caller.unanswered.used() > 0 {
-        sleep(DRAIN_CHECK).await;
+        sleep(DRAIN_POLL_INTERVAL).await;
     }
     let answered = Instant::now();
     while caller.socket.blocked_since.get().is_some() && answered.elapsed() < FINAL_FLUSH_TIMEOUT {
-        sleep(DRAIN_CHECK).await;
+        sleep(DRAIN_POLL_INTERVAL).await;
     }
     caller.socket.close(CloseCode::SERVICE_RESTART, "the server stops; connect to another");
 }

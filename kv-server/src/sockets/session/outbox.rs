@@ -12,7 +12,7 @@ use super::connection::Connection;
 use crate::sockets::{hub::account::Charge, protocol::BEAT_BEFORE_LONG};
 
 /// A longer frame is announced. Ordinary notifications of events are shorter.
-const LONG_BYTES: usize = 20 * 1024;
+const LARGE_FRAME_BYTES: usize = 20 * 1024;
 
 pub(super) struct Outbox {
     frames: RefCell<Vec<Message>>,
@@ -27,7 +27,7 @@ impl Outbox {
     }
 
     pub(super) fn push(&self, frame: Message) {
-        if frame.as_payload().len() > LONG_BYTES {
+        if frame.as_payload().len() > LARGE_FRAME_BYTES {
             self.push(Message::text(BEAT_BEFORE_LONG));
         }
         self.unsent_bytes.add(frame.as_payload().len());

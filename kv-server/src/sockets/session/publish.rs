@@ -57,7 +57,7 @@ pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: D
     let shared_id = params.text("id")?.map(|id| deduplication_id(&caller.rights.user, &id)).transpose()?;
 
     let messages = params.objects("messages")?;
-    let limit = caller.allowance.batch_messages;
+    let limit = caller.limits.batch_messages;
     if !(1..=limit).contains(&messages.len()) {
         return Err(Failure::invalid(format!("`messages` must have 1 to {limit} items")));
     }
@@ -189,9 +189,10 @@ impl Batch {
         let mut results = Vec::new();
         for publish in publishes {
             let result = self.attempt.store(publish).await;
-            let goes_on = matches!(result, Ok(_) | Err(Failure { kind: ErrorKind::Invalid | ErrorKind::Full, .. }));
+            let should_continue =
+                matches!(result, Ok(_) | Err(Failure { kind: ErrorKind::Invalid | ErrorKind::Full, .. }));
             results.push(result);
-            if !goes_on {
+            if !should_continue {
                 break;
             }
         }

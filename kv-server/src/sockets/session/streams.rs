@@ -64,7 +64,7 @@ pub(super) fn open(
     if streams.contains_key(id) {
         return Err(Failure::invalid("an open stream has this id; give each call a new one"));
     }
-    if streams.len() >= caller.allowance.streams {
+    if streams.len() >= caller.limits.streams {
         return Err(Failure::overloaded(format!("the socket has {} streams; cancel one", streams.len())));
     }
 
@@ -155,7 +155,7 @@ impl Stream {
     /// Whether the server's memory, the socket's unsent batches and the user's rate allow another batch.
     fn may_read(&self) -> bool {
         let caller = &self.caller;
-        let has_capacity = caller.batch_memory.used() < caller.allowance.batches * BATCH_BYTES / 2;
+        let has_capacity = caller.batch_memory.used() < caller.limits.batches * BATCH_BYTES / 2;
         has_capacity && !caller.hub.is_memory_full() && caller.user().is_none_or(User::may_stream)
     }
 

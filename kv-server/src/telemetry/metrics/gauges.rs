@@ -16,7 +16,7 @@ use crate::{
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 22] = [
+const NODE_GAUGES: [Row<Report>; 22] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| {
         bool_to_f64(report.is_distant)
@@ -74,7 +74,7 @@ const OF_NODE: [Row<Report>; 22] = [
     }),
 ];
 
-const OF_SHARD: [Row<ShardStatus>; 16] = [
+const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
     ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| bool_to_f64(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
@@ -118,22 +118,22 @@ const OF_SHARD: [Row<ShardStatus>; 16] = [
     ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
 ];
 
-fn bool_to_f64(is_so: bool) -> f64 {
-    f64::from(u8::from(is_so))
+fn bool_to_f64(condition: bool) -> f64 {
+    f64::from(u8::from(condition))
 }
 
 fn lag(shard: &ShardStatus, index: LogIndex) -> f64 {
     shard.commit.0.saturating_sub(index.0) as f64
 }
 
-fn followers(shard: &ShardStatus, is_so: fn(&FollowerStatus) -> bool) -> f64 {
-    shard.followers.iter().filter(|follower| is_so(follower)).count() as f64
+fn followers(shard: &ShardStatus, condition: fn(&FollowerStatus) -> bool) -> f64 {
+    shard.followers.iter().filter(|follower| condition(follower)).count() as f64
 }
 
 /// The gauges, and the counters that the event loop and the core keep.
 pub(super) struct Gauges {
-    of_node: [Gauge; OF_NODE.len()],
-    of_shard: [GaugeVec; OF_SHARD.len()],
+    node_gauges: [Gauge; NODE_GAUGES.len()],
+    shard_gauges: [GaugeVec; SHARD_GAUGES.len()],
     follower_lag: GaugeVec,
     slow: GaugeVec,
     disruptions: GaugeVec,
@@ -146,8 +146,8 @@ pub(super) struct Gauges {
 impl Gauges {
     pub(super) fn new(registry: &Registry) -> Self {
         Self {
-            of_node: OF_NODE.map(|(name, help, _)| registry.gauge(name, help)),
-            of_shard: OF_SHARD.map(|(name, help, _)| registry.gauges(name, help, &["shard"])),
+            node_gauges: NODE_GAUGES.map(|(name, help, _)| registry.gauge(name, help)),
+            shard_gauges: SHARD_GAUGES.map(|(name, help, _)| registry.gauges(name, help, &["shard"])),
             follower_lag: registry.gauges(
                 "kv_shard_follower_lag",
                 "At the leader: committed indexes that the follower on this node does not have on disk.",
@@ -178,7 +178,7 @@ impl Gauges {
 
     /// Sets all gauges. Replicas that have left the node, and followers of shards that others lead now, disappear.
     pub(super) fn set(&self, report: &Report) {
-        for (gauge, (_, _, read)) in self.of_node.iter().zip(OF_NODE) {
+        for (gauge, (_, _, read)) in self.node_gauges.iter().zip(NODE_GAUGES) {
             gauge.set(read(report));
         }
         set_counter(&self.log_written_bytes, report.log_written_bytes);
@@ -195,13 +195,13 @@ impl Gauges {
             self.disruptions.with_label_values(&[cause.kind().name(), cause.name()]).set(count as f64);
         }
 
-        self.of_shard.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);
+        self.shard_gauges.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);
         for (peer, micros) in report.node.iter().flat_map(|node| &node.round_trips) {
             self.round_trips.with_label_values(&[&peer.0.to_string()]).set(*micros as f64 / 1e6);
         }
         for shard in report.shards() {
             let id = label(shard.shard);
-            for (gauges, (_, _, read)) in self.of_shard.iter().zip(OF_SHARD) {
+            for (gauges, (_, _, read)) in self.shard_gauges.iter().zip(SHARD_GAUGES) {
                 gauges.with_label_values(&[&id]).set(read(shard));
             }
             for follower in &shard.followers {

@@ -15,7 +15,7 @@ use crate::support::locks::lock;
 pub(super) struct Registry {
     families: prometheus::Registry,
     /// Those that other modules keep. They may be requested more than once.
-    own: Mutex<CustomMetrics>,
+    custom: Mutex<CustomMetrics>,
 }
 
 #[derive(Default)]
@@ -64,13 +64,13 @@ impl Registry {
 
     /// A counter of another module. Requests with the same name get the same counter.
     pub(super) fn custom_counter(&self, name: &'static str, help: &str) -> IntCounter {
-        let mut own = lock(&self.own);
+        let mut own = lock(&self.custom);
         own.counters.entry(name).or_insert_with(|| self.counter(name, help)).clone()
     }
 
     /// A gauge of another module. Requests with the same name get the same gauge.
     pub(super) fn custom_gauge(&self, name: &'static str, help: &str) -> Gauge {
-        let mut own = lock(&self.own);
+        let mut own = lock(&self.custom);
         own.gauges.entry(name).or_insert_with(|| self.gauge(name, help)).clone()
     }
 

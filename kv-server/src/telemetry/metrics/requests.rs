@@ -62,7 +62,7 @@ impl RequestOutcome {
 
 /// Metrics of client requests.
 pub(crate) struct RequestMetrics {
-    taken: IntCounter,
+    received: IntCounter,
     from_nodes: IntCounter,
     limited: IntCounter,
     /// In the order of [`ErrorKind::ALL`]. Each kind has a counter from the start.
@@ -79,7 +79,7 @@ impl RequestMetrics {
         let help = "Time from a client's request to its answer, by method and outcome.";
         let seconds = registry.histograms("kv_request_seconds", help, &BUCKETS, &["method", "outcome"]);
         Self {
-            taken: registry.counter("kv_requests_total", "Requests of clients taken."),
+            received: registry.counter("kv_requests_total", "Requests of clients taken."),
             from_nodes: registry.counter(
                 "kv_requests_from_nodes_total",
                 "Requests that other nodes passed on. They count in kv_requests_total of the node that their clients asked.",
@@ -96,7 +96,7 @@ impl RequestMetrics {
 
     /// Counts requests of a stream, from a client or forwarded by a node.
     pub(crate) fn record_received(&self, count: usize, is_from_node: bool) {
-        let counter = if is_from_node { &self.from_nodes } else { &self.taken };
+        let counter = if is_from_node { &self.from_nodes } else { &self.received };
         counter.inc_by(count as u64);
     }
 
@@ -152,7 +152,7 @@ impl RequestMetrics {
     /// Counts a single call of a client.
     pub(crate) fn call(&self, method: Method) -> Call<'_> {
         self.record_received(1, false);
-        Call { requests: self, method, since: Instant::now(), is_answered: false }
+        Call { requests: self, method, started_at: Instant::now(), is_answered: false }
     }
 }
 
@@ -160,7 +160,7 @@ impl RequestMetrics {
 pub(crate) struct Call<'a> {
     requests: &'a RequestMetrics,
     method: Method,
-    since: Instant,
+    started_at: Instant,
     is_answered: bool,
 }
 
@@ -168,7 +168,7 @@ impl Call<'_> {
     /// Counts the response.
     pub(crate) fn finish<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         self.is_answered = true;
-        self.requests.record_response(self.method, self.since.elapsed(), result.as_ref().err());
+        self.requests.record_response(self.method, self.started_at.elapsed(), result.as_ref().err());
         result
     }
 }
@@ -177,7 +177,7 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
             let gone = Error::unknown(ErrorKind::Timeout, "the client stopped waiting");
-            self.requests.record_response(self.method, self.since.elapsed(), Some(&gone));
+            self.requests.record_response(self.method, self.started_at.elapsed(), Some(&gone));
         }
     }
 }

@@ -75,24 +75,24 @@ impl TopicTable {
 /// The gauges. Only a scrape sets them, so that none shows half a table.
 pub(crate) struct TopicGauges {
     gauges: [GaugeVec; FAMILIES.len()],
-    newer: Mutex<Option<TopicTable>>,
+    pending: Mutex<Option<TopicTable>>,
 }
 
 impl TopicGauges {
     pub(super) fn new(registry: &Registry) -> Self {
         Self {
             gauges: FAMILIES.map(|(name, help, _)| registry.gauges(name, help, &["topic"])),
-            newer: Mutex::default(),
+            pending: Mutex::default(),
         }
     }
 
     /// Gives the next scrape this table.
     pub(crate) fn publish(&self, table: TopicTable) {
-        *lock(&self.newer) = Some(table);
+        *lock(&self.pending) = Some(table);
     }
 
     pub(super) fn set(&self) {
-        let Some(table) = lock(&self.newer).take() else { return };
+        let Some(table) = lock(&self.pending).take() else { return };
         for (gauges, (.., figure)) in self.gauges.iter().zip(FAMILIES) {
             gauges.reset();
             table.0.iter().for_each(|(topic, figures)| gauges.with_label_values(&[topic]).set(figure(figures)));

@@ -19,18 +19,18 @@ const GAP_MAX: u32 = 256;
 const PREFIXES_MAX: usize = 512;
 const PREFIX_BYTES_MAX: usize = 32;
 /// So many shards and prefixes are told.
-const TOLD_MAX: usize = 10;
+const REPORTED_MAX: usize = 10;
 
 #[derive(Default)]
 pub(super) struct HotspotSampler {
-    since: Option<Instant>,
+    window_start: Option<Instant>,
     samples: u32,
     /// The requests that were skipped before the next sample.
     gap: u32,
     shards: BTreeMap<ShardId, u64>,
     prefixes: BTreeMap<Vec<u8>, u64>,
     /// The shards, the prefixes and the rate of the last whole window.
-    told: (Vec<v1::Busy>, Vec<v1::Busy>, f64),
+    last_window: (Vec<v1::Busy>, Vec<v1::Busy>, f64),
 }
 
 /// The first key of an operation, if it is one on single keys.
@@ -61,22 +61,22 @@ impl HotspotSampler {
 
     /// Ends the window if its time is up.
     pub(super) fn roll(&mut self, now: Instant) {
-        let lasted = now - *self.since.get_or_insert(now);
+        let lasted = now - *self.window_start.get_or_insert(now);
         if lasted < WINDOW {
             return;
         }
         let rate = |count: u64| count as f64 / lasted.as_secs_f64();
         let busy = |shard, prefix, count| v1::Busy { shard, prefix, per_second: rate(count) };
         let all = rate(self.shards.values().sum());
-        let shards = take_top(&mut self.shards, TOLD_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
-        let prefixes = take_top(&mut self.prefixes, TOLD_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
-        self.told = (shards.collect(), prefixes.collect(), all);
-        self.since = Some(now);
+        let shards = take_top(&mut self.shards, REPORTED_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
+        let prefixes = take_top(&mut self.prefixes, REPORTED_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
+        self.last_window = (shards.collect(), prefixes.collect(), all);
+        self.window_start = Some(now);
         self.samples = 0;
     }
 
     pub(super) fn fill(&self, vitals: &mut v1::Vitals) {
-        (vitals.shards, vitals.prefixes, vitals.operations_per_second) = self.told.clone();
+        (vitals.shards, vitals.prefixes, vitals.operations_per_second) = self.last_window.clone();
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
             assert!(busiest.samples < 11_000);
         }
         busiest.roll(began + Duration::from_secs(10));
-        let (shards, prefixes, all) = &busiest.told;
+        let (shards, prefixes, all) = &busiest.last_window;
         assert_eq!((shards[1].shard, &prefixes[0].prefix[..]), (7, &b"hot/"[..]));
         assert!((prefixes[0].per_second - 25_000.0).abs() < 2_000.0);
         assert!((all - 100_000.0).abs() < 100.0);

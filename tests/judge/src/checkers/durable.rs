@@ -31,17 +31,17 @@ struct TermFacts {
 /// Judges the suffix, and `wait_durable`.
 #[must_use]
 pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) {
-    let (said, contradiction) = durability_answers(operations);
+    let (reported, contradiction) = durability_answers(operations);
     let truth = contradiction.map(|(by, place)| {
         let why = "wait_durable called one write durable and lost".into();
         Status::violated(why, &[&operations[by], &operations[place]], operations.len())
     });
     let answers =
         operations.iter().filter(|operation| matches!(operation.answer(), Some(Answer::Durability(_)))).count();
-    let reigns = facts_by_term(operations, &said);
+    let terms = facts_by_term(operations, &reported);
     let lost_and_kept = || {
         operations.iter().find_map(|operation| {
-            let (Durability::Lost, by) = *said.get(&token_of(operation)?)? else { return None };
+            let (Durability::Lost, by) = *reported.get(&token_of(operation)?)? else { return None };
             let why = "the write was acknowledged as committed, and wait_durable called it lost".into();
             let is_kept = matches!(operation.answer(), Some(Answer::Written { .. }));
             is_kept.then(|| Status::violated(why, &[operation, &operations[by]], operations.len()))
@@ -51,7 +51,7 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
         0 => Status::NotApplicable("wait_durable was not called"),
         _ => Status::Held(counted(answers, "answer")),
     });
-    (check_lost_suffix(operations, reigns, settings), truth)
+    (check_lost_suffix(operations, terms, settings), truth)
 }
 
 /// The first answer of `wait_durable` for each token with its operation, and two contradicting answers for one token,
@@ -59,7 +59,7 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
 type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
 fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
-    let mut said: HashMap<Token, (Durability, usize)> = HashMap::new();
+    let mut reported: HashMap<Token, (Durability, usize)> = HashMap::new();
     let mut contradiction = None;
     for (place, operation) in operations.iter().enumerate() {
         let (Call::WaitDurable { token }, Some(Answer::Durability(told))) = (&operation.call, operation.answer())
@@ -69,40 +69,40 @@ fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
         if *told == Durability::Unknown {
             continue;
         }
-        let (first, by) = *said.entry(*token).or_insert((*told, place));
+        let (first, by) = *reported.entry(*token).or_insert((*told, place));
         if first != *told {
             contradiction.get_or_insert((by, place));
         }
     }
-    (said, contradiction)
+    (reported, contradiction)
 }
 
 fn facts_by_term(
     operations: &[Operation],
-    said: &HashMap<Token, (Durability, usize)>,
+    reported: &HashMap<Token, (Durability, usize)>,
 ) -> BTreeMap<(ShardId, Term), TermFacts> {
-    let mut reigns: BTreeMap<(ShardId, Term), TermFacts> = BTreeMap::new();
+    let mut terms: BTreeMap<(ShardId, Term), TermFacts> = BTreeMap::new();
     let mut by_value: HashMap<&Name, Token> = HashMap::new();
 
     for (place, operation) in operations.iter().enumerate() {
         let Some(token) = token_of(operation) else { continue };
-        let reign = reigns.entry((token.shard, token.term)).or_default();
+        let term_facts = terms.entry((token.shard, token.term)).or_default();
         if let Some(Answer::Accepted { .. }) = operation.answer() {
-            reign.accepted.push((token.index, place));
+            term_facts.accepted.push((token.index, place));
             if let Call::Write { value: Some(value), .. } = &operation.call {
                 by_value.insert(value, token);
             }
         } else {
-            reign.kept.push((token.index, place));
+            term_facts.kept.push((token.index, place));
         }
     }
 
-    for (token, (told, place)) in said {
-        let reign = reigns.entry((token.shard, token.term)).or_default();
+    for (token, (told, place)) in reported {
+        let term_facts = terms.entry((token.shard, token.term)).or_default();
         match told {
-            Durability::Durable => reign.kept.push((token.index, *place)),
-            _ if reign.first_lost.is_none_or(|(first, _)| token.index < first) => {
-                reign.first_lost = Some((token.index, *place));
+            Durability::Durable => term_facts.kept.push((token.index, *place)),
+            _ if term_facts.first_lost.is_none_or(|(first, _)| token.index < first) => {
+                term_facts.first_lost = Some((token.index, *place));
             }
             _ => {}
         }
@@ -117,11 +117,11 @@ fn facts_by_term(
             _ => continue,
         };
         if let Some(token) = by_value.get(&seen.value) {
-            reigns.entry((token.shard, token.term)).or_default().kept.push((token.index, place));
+            terms.entry((token.shard, token.term)).or_default().kept.push((token.index, place));
         }
     }
 
-    reigns
+    terms
 }
 
 /// Async writes whose place is known to be kept. Each comes with the first operation that was told so, which may
@@ -129,13 +129,13 @@ fn facts_by_term(
 #[must_use]
 pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();
-    for mut reign in facts_by_term(operations, &durability_answers(operations).0).into_values() {
+    for mut term_facts in facts_by_term(operations, &durability_answers(operations).0).into_values() {
         let event = |place: usize| operations[place].completed.as_ref().map_or(u64::MAX, |(at, _)| at.event);
-        reign.kept.sort_unstable();
-        reign.accepted.sort_unstable();
+        term_facts.kept.sort_unstable();
+        term_facts.accepted.sort_unstable();
         let mut first: Option<usize> = None;
-        for (index, accepted) in reign.accepted.into_iter().rev() {
-            while let Some((_, place)) = reign.kept.pop_if(|(kept, _)| *kept >= index) {
+        for (index, accepted) in term_facts.accepted.into_iter().rev() {
+            while let Some((_, place)) = term_facts.kept.pop_if(|(kept, _)| *kept >= index) {
                 first = Some(first.map_or(place, |first| if event(first) <= event(place) { first } else { place }));
             }
             kept.extend(first.map(|first| (accepted, first)));
@@ -145,9 +145,9 @@ pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
 }
 
 /// Two places of one shard that can't both be committed as clients were told.
-fn find_log_conflict(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
-    let kept = reigns.iter().flat_map(|((shard, term), reign)| {
-        reign.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
+fn find_log_conflict(operations: &[Operation], terms: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
+    let kept = terms.iter().flat_map(|((shard, term), term_facts)| {
+        term_facts.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
     });
     let mut kept: Vec<_> = kept.collect();
     kept.sort_unstable();
@@ -164,21 +164,21 @@ fn find_log_conflict(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term)
 
 fn check_lost_suffix(
     operations: &[Operation],
-    reigns: BTreeMap<(ShardId, Term), TermFacts>,
+    terms: BTreeMap<(ShardId, Term), TermFacts>,
     settings: &Settings,
 ) -> Status {
-    if let Some(broken) = find_log_conflict(operations, &reigns) {
+    if let Some(broken) = find_log_conflict(operations, &terms) {
         return broken;
     }
 
     let mut accepted = 0;
     let mut lost_most = 0;
-    for ((shard, term), reign) in reigns {
-        accepted += reign.accepted.len();
-        let Some((first, lost)) = reign.first_lost else { continue };
+    for ((shard, term), term_facts) in terms {
+        accepted += term_facts.accepted.len();
+        let Some((first, lost)) = term_facts.first_lost else { continue };
 
         // Of the operations that show the highest kept index, the report names the earliest.
-        let last_kept = reign.kept.iter().copied().max_by_key(|(kept, by)| (*kept, Reverse(*by)));
+        let last_kept = term_facts.kept.iter().copied().max_by_key(|(kept, by)| (*kept, Reverse(*by)));
         if let Some((kept, by)) = last_kept.filter(|(kept, _)| *kept > first) {
             let why = format!(
                 "what shard {shard}'s leader of term {term} acknowledged at index {first} is lost, and what it acknowledged after, at \
@@ -188,7 +188,7 @@ fn check_lost_suffix(
         }
 
         let after: Vec<_> =
-            reign.accepted.iter().filter(|(index, _)| *index >= first).map(|(_, place)| *place).collect();
+            term_facts.accepted.iter().filter(|(index, _)| *index >= first).map(|(_, place)| *place).collect();
         if after.len() as u64 > settings.async_commands_max {
             let why = format!(
                 "shard {shard} lost {} writes that its leader of term {term} had acknowledged, from index {first} on, and may lose {} at \

@@ -56,7 +56,7 @@ pub struct CheckResults {
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// The promise.
-    pub promise: Guarantee,
+    pub guarantee: Guarantee,
     /// Its status.
     pub status: Status,
 }
@@ -103,13 +103,13 @@ pub enum Status {
 #[derive(Clone, Debug)]
 pub struct Counterexample {
     /// The reason why this is impossible, in words.
-    pub why: String,
+    pub reason: String,
     /// The key that it concerns.
     pub key: Option<Name>,
     /// The operations that prove it, in the order of their calls. None of them can be left out.
     pub operations: Vec<Operation>,
     /// How many operations were searched.
-    pub among: usize,
+    pub searched_count: usize,
     /// The proof, if it consists of transactions instead of operations.
     pub anomaly: Option<Box<appends::Anomaly>>,
 }
@@ -149,7 +149,7 @@ pub fn judge_with_index(run: &Run, index: &Index) -> CheckResults {
         findings = judge_operations(run, index);
     }
     if !run.transactions.is_empty() {
-        findings.push(Finding { promise: Guarantee::Serializable, status: appends::judge(&run.transactions) });
+        findings.push(Finding { guarantee: Guarantee::Serializable, status: appends::judge(&run.transactions) });
     }
     CheckResults { findings }
 }
@@ -181,7 +181,7 @@ fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
         (Guarantee::Age, age::judge(operations, index, settings)),
         (Guarantee::Values, values::judge(operations, index, &run.about.workload)),
     ];
-    findings.map(|(promise, status)| Finding { promise, status }).to_vec()
+    findings.map(|(guarantee, status)| Finding { guarantee, status }).to_vec()
 }
 
 impl CheckResults {
@@ -203,7 +203,7 @@ impl CheckResults {
     /// The broken promises.
     pub fn violations(&self) -> impl Iterator<Item = (Guarantee, &Counterexample)> {
         self.findings.iter().filter_map(|finding| match &finding.status {
-            Status::Violated(violated) => Some((finding.promise, violated)),
+            Status::Violated(violated) => Some((finding.guarantee, violated)),
             _ => None,
         })
     }
@@ -239,12 +239,12 @@ impl Guarantee {
 impl Status {
     /// A violation by these operations, sorted by their calls.
     #[must_use]
-    pub fn violated(why: String, operations: &[&Operation], among: usize) -> Self {
+    pub fn violated(reason: String, operations: &[&Operation], searched_count: usize) -> Self {
         let mut operations: Vec<_> = operations.iter().map(|operation| (*operation).clone()).collect();
         operations.sort_by_key(|operation| operation.invoked);
         operations.dedup_by_key(|operation| operation.id);
         let key = operations.iter().find_map(|operation| operation.call.key().cloned());
-        Self::Violated(Counterexample { why, key, operations, among, anomaly: None })
+        Self::Violated(Counterexample { reason, key, operations, searched_count, anomaly: None })
     }
 }
 

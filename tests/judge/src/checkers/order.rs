@@ -17,10 +17,10 @@ use crate::{
 /// Steps after which the search for one key's order is given up. A step takes about 100 ns, and 50 bytes until the key
 /// is done.
 pub const STEPS_MAX: u64 = 5_000_000;
-/// The same after [`GIVEN_UP_MAX`] keys were given up. The run has failed by then, so the other keys get less time.
-pub const STEPS_LATER_MAX: u64 = 100_000;
+/// The same after [`UNDECIDED_KEYS_MAX`] keys were given up. The run has failed by then, so the other keys get less time.
+pub const REDUCED_STEPS_MAX: u64 = 100_000;
 /// How many keys are given up before the others are searched for a shorter time.
-pub const GIVEN_UP_MAX: usize = 4;
+pub const UNDECIDED_KEYS_MAX: usize = 4;
 
 /// Judges every key.
 #[must_use]
@@ -44,7 +44,7 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
                 .iter()
                 .filter_map(|place| synthetic_wait_durable(*place, &operations[*kept_early.get(place)?], operations)),
         );
-        let steps_max = if given_up.len() < GIVEN_UP_MAX { steps_max } else { steps_max.min(STEPS_LATER_MAX) };
+        let steps_max = if given_up.len() < UNDECIDED_KEYS_MAX { steps_max } else { steps_max.min(REDUCED_STEPS_MAX) };
         match judge_key(&own, steps_max) {
             Verdict::Linearizable => {}
             Verdict::Undecided => given_up.push(key),
@@ -103,21 +103,21 @@ fn synthetic_wait_durable(place: usize, by: &Operation, operations: &[Operation]
 }
 
 fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> Status {
-    let among = own.len();
+    let searched_count = own.len();
     let key = own.iter().find_map(|operation| operation.call.key().cloned());
-    let shrink::MinimalHistory { operations: mut core, is_cut_short, .. } = shrink::shrink(own, verdict);
+    let shrink::MinimalHistory { operations: mut core, hit_step_limit, .. } = shrink::shrink(own, verdict);
     let kept_by_another = core.iter().any(|operation| operations.iter().all(|told| told.id != operation.id));
 
-    let mut why = match judge_key(&core, STEPS_LATER_MAX) {
-        Verdict::Impossible(why) => why,
+    let mut reason = match judge_key(&core, REDUCED_STEPS_MAX) {
+        Verdict::Impossible(reason) => reason,
         Verdict::NotLinearizable(_) => "whatever order is tried, one of these answers is wrong".to_owned(),
         _ => verdict.describe(),
     };
     if kept_by_another {
-        why += "; what a leader acknowledged is kept if something is that it acknowledged later";
+        reason += "; what a leader acknowledged is kept if something is that it acknowledged later";
     }
-    if is_cut_short {
-        why = format!("{why}; {}", shrink::CUT_SHORT);
+    if hit_step_limit {
+        reason = format!("{reason}; {}", shrink::STEP_LIMIT_NOTE);
     }
 
     // Operations are shown with the ages that the nodes told, and with the fields that the shrinker removed.
@@ -132,5 +132,5 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
 
     core.sort_by_key(|operation| operation.invoked);
     core.dedup_by_key(|operation| operation.id);
-    Status::Violated(Counterexample { why, key, operations: core, among, anomaly: None })
+    Status::Violated(Counterexample { reason, key, operations: core, searched_count, anomaly: None })
 }

@@ -50,7 +50,7 @@ impl Outcome {
     /// Adds the problems of a history.
     pub fn add_history(&mut self, judged: &CheckResults) {
         for finding in &judged.findings {
-            let promise = finding.promise.description();
+            let promise = finding.guarantee.description();
             match &finding.status {
                 Status::Violated(violated) => {
                     let evidence = Some(text::violation(violated));

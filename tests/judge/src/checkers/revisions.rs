@@ -15,7 +15,7 @@ use crate::{
 pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
     let violated = |broken: RevisionViolation| {
         let shown: Vec<_> = broken.places.iter().map(|place| &operations[*place]).collect();
-        Status::violated(broken.why, &shown, operations.len())
+        Status::violated(broken.reason, &shown, operations.len())
     };
     let shards = revisions::judge(operations, index).map(violated);
     let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_reported).count() {

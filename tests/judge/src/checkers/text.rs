@@ -164,7 +164,7 @@ pub fn report(run: &Run, judged: &CheckResults) -> String {
             Status::Undecided(why) => ("UNDECIDED", why.as_str()),
             Status::Violated(_) => ("VIOLATED", "see below"),
         };
-        let _ = writeln!(out, "  {status:<10} {}\n  {:<10}   {detail}", finding.promise.description(), "");
+        let _ = writeln!(out, "  {status:<10} {}\n  {:<10}   {detail}", finding.guarantee.description(), "");
     }
     for (promise, violated) in judged.violations() {
         let _ = writeln!(out, "\nVIOLATED: {}\n{}", promise.description(), violation(violated));
@@ -179,12 +179,16 @@ pub fn violation(violated: &Counterexample) -> String {
     if let Some(key) = &violated.key {
         let _ = write!(out, "key {key}: ");
     }
-    let _ = writeln!(out, "{}.", violated.why);
+    let _ = writeln!(out, "{}.", violated.reason);
     if let Some(anomaly) = &violated.anomaly {
         return out + &describe_anomaly(anomaly);
     }
 
-    let _ = writeln!(out, "{}:\n", formatting::counterexample_intro(violated.operations.len(), violated.among, ""));
+    let _ = writeln!(
+        out,
+        "{}:\n",
+        formatting::counterexample_intro(violated.operations.len(), violated.searched_count, "")
+    );
     let rows: Vec<_> = violated.operations.iter().map(row).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: [usize; 4] = [0, 1, 2, 3].map(width);
@@ -207,7 +211,7 @@ fn describe_anomaly(anomaly: &Anomaly) -> String {
     } else {
         "\nEach must come before the next, and the last before the first:\n\n"
     };
-    for sentence in &anomaly.sentences {
+    for sentence in &anomaly.explanation {
         let _ = writeln!(out, "  {sentence}.");
     }
     out

@@ -25,15 +25,15 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
         };
         keys += 1;
 
-        let mut sights: Vec<Observation<'_>> = Vec::new();
+        let mut observations: Vec<Observation<'_>> = Vec::new();
         for place in places {
-            sights.extend(observations_of(&operations[*place], *place));
+            observations.extend(observations_of(&operations[*place], *place));
         }
-        sights.sort_unstable();
-        judged += sights.len();
+        observations.sort_unstable();
+        judged += observations.len();
 
         let possible = places.iter().filter(|place| may_have_put(&operations[**place])).count() as u64;
-        if let Some((why, shown)) = judge_key(&sights, operations, possible) {
+        if let Some((why, shown)) = judge_key(&observations, operations, possible) {
             let shown: Vec<_> = shown.into_iter().map(|place| &operations[place]).collect();
             return Status::violated(why, &shown, operations.len());
         }
@@ -55,24 +55,26 @@ fn may_have_put(operation: &Operation) -> bool {
 }
 
 fn observations_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
-    let mut sights = Vec::new();
+    let mut observations = Vec::new();
     match (&operation.call, operation.answer()) {
-        (_, Some(Answer::Read { entry: Some(seen), .. })) => sights.push((seen.revision, seen.value.as_str(), place)),
+        (_, Some(Answer::Read { entry: Some(seen), .. })) => {
+            observations.push((seen.revision, seen.value.as_str(), place))
+        }
         (Call::Write { value, .. }, Some(Answer::Written { revision, previous, .. })) => {
-            sights.extend(value.as_ref().map(|value| (*revision, value.as_str(), place)));
+            observations.extend(value.as_ref().map(|value| (*revision, value.as_str(), place)));
             if let Previous::Entry(seen) = previous {
-                sights.push((seen.revision, seen.value.as_str(), place));
+                observations.push((seen.revision, seen.value.as_str(), place));
             }
         }
         _ => {}
     }
-    sights
+    observations
 }
 
 type MaybeViolation = Option<(String, Vec<usize>)>;
 
-fn check_list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
-    for pair in sights.windows(2) {
+fn check_list(observations: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
+    for pair in observations.windows(2) {
         let ((_, shorter, by), (revision, longer, place)) = (pair[0], pair[1]);
         let goes_on = longer.strip_prefix(shorter).is_some_and(|rest| rest.is_empty() || rest.starts_with(','));
         if !goes_on {
@@ -84,7 +86,7 @@ fn check_list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViola
             return Some((why, vec![by, place]));
         }
     }
-    let (_, longest, place) = *sights.last()?;
+    let (_, longest, place) = *observations.last()?;
     let mut elements: Vec<_> = longest.split(',').collect();
     elements.sort_unstable();
     let twice = elements.windows(2).find(|pair| pair[0] == pair[1])?;
@@ -92,15 +94,15 @@ fn check_list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViola
 }
 
 /// Each put of a counter adds one. So the count is higher at each revision, and never higher than the number of puts.
-fn check_counter(sights: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
+fn check_counter(observations: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;
 
-    for (i, (revision, value, place)) in sights.iter().enumerate() {
+    for (i, (revision, value, place)) in observations.iter().enumerate() {
         let Some(counted) = count(value) else {
             return Some((format!("{value} is no COUNT/UNIQUE, as values of this workload are"), vec![*place]));
         };
-        if let Some((earlier, before, by)) = i.checked_sub(1).map(|before| sights[before])
+        if let Some((earlier, before, by)) = i.checked_sub(1).map(|before| observations[before])
             && count(before).is_some_and(|before| before > counted || (before == counted && earlier < *revision))
         {
             return Some((

@@ -18,7 +18,7 @@ use crate::history::{Answer, Call, Consistency, History, Name, Operation, Previo
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionViolation {
     /// A description.
-    pub why: String,
+    pub reason: String,
     /// The places; none of them can be left out.
     pub places: Vec<usize>,
 }
@@ -34,7 +34,7 @@ pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(
     let told = |operation: &&Operation| operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
     let at = shown.iter().map(told).max().unwrap_or_default();
     let shown: Vec<_> = shown.iter().map(ToString::to_string).collect();
-    Err(Violation { property: "revisions", what: format!("{}: {}", broken.why, shown.join("; ")), at })
+    Err(Violation { property: "revisions", what: format!("{}: {}", broken.reason, shown.join("; ")), at })
 }
 
 /// Checks the revisions of each shard, as far as the index knows which keys belong to one.
@@ -59,8 +59,8 @@ pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<
     match before_each_call(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward) {
         None => Ok(judged),
         Some((by, place)) => {
-            let why = "the second was called after the first was answered, and saw the key as it was before".into();
-            Err(RevisionViolation { why, places: vec![by, place] })
+            let reason = "the second was called after the first was answered, and saw the key as it was before".into();
+            Err(RevisionViolation { reason, places: vec![by, place] })
         }
     }
 }
@@ -75,9 +75,10 @@ fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionVi
         _ => true,
     };
     let (by, place) = before_each_call(operations, index.groups, group, highest_reported, grows)?;
-    let why = "the second was called after the first was answered, in the same shard, and was given no higher revision"
-        .into();
-    Some(RevisionViolation { why, places: vec![by, place] })
+    let reason =
+        "the second was called after the first was answered, in the same shard, and was given no higher revision"
+            .into();
+    Some(RevisionViolation { reason, places: vec![by, place] })
 }
 
 fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
@@ -88,8 +89,8 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
         match (&operation.call, answer) {
             (_, Answer::Read { entry: Some(entry), at, .. }) => {
                 if at.is_some_and(|at| entry.revision > at) {
-                    let why = "it tells an entry that is newer than the state in which it found it".into();
-                    return Some(RevisionViolation { why, places: vec![place] });
+                    let reason = "it tells an entry that is newer than the state in which it found it".into();
+                    return Some(RevisionViolation { reason, places: vec![place] });
                 }
                 seen(entry.revision, Contents::Value(&entry.value));
             }
@@ -126,8 +127,8 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
     });
 
     let ((_, revision, .., one), (.., other)) = differ?;
-    let why = format!("revision {revision} stands for two different entries of one shard");
-    Some(RevisionViolation { why, places: vec![one, other] })
+    let reason = format!("revision {revision} stands for two different entries of one shard");
+    Some(RevisionViolation { reason, places: vec![one, other] })
 }
 
 /// An answer's information about an entry: group, revision, key, contents, and the operation.

@@ -69,7 +69,7 @@ pub struct Target<'a> {
 }
 
 /// The most inputs that are kept because they led to something new.
-const KEPT_MAX: usize = 4_096;
+const POOL_SIZE_MAX: usize = 4_096;
 /// The most inputs that one run writes into the corpus.
 const WRITTEN_MAX: usize = 48;
 /// The most attempts to reduce a failing input.
@@ -98,8 +98,8 @@ impl Target<'_> {
         let mut seen = Coverage::default();
         for (number, input) in kept.iter().enumerate() {
             let name = number.checked_sub(self.seeds.len()).map(|file| files[file].0.as_str());
-            let said = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
-            seen.find_new(&said, &points::take());
+            let output = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
+            seen.find_new(&output, &points::take());
         }
 
         let runs = number_of("KV_FUZZ_RUNS").unwrap_or(self.runs);
@@ -108,9 +108,9 @@ impl Target<'_> {
         let mut written = 0;
         for run in 0..runs {
             let input = mutate(&kept, self.bytes_max, &mut random);
-            let said = self.check(&test, &input, "a made-up input", run);
-            if kept.len() < KEPT_MAX
-                && let Some(news) = seen.find_new(&said, &points::take())
+            let output = self.check(&test, &input, "a made-up input", run);
+            if kept.len() < POOL_SIZE_MAX
+                && let Some(news) = seen.find_new(&output, &points::take())
             {
                 if written < WRITTEN_MAX {
                     written += 1;
@@ -166,11 +166,11 @@ impl Target<'_> {
     /// an engine would hardly hit the twenty digits at which a number overflows.
     pub fn run_on_text(self, test: impl Fn(&[u8]) -> String) {
         self.run(|input| {
-            let said = test(input);
+            let output = test(input);
             if let Some(huge) = with_huge_number(input) {
                 test(&huge);
             }
-            said
+            output
         });
     }
 
@@ -250,7 +250,7 @@ struct Coverage {
 impl Coverage {
     /// Finds something new among these effects: a line, or a point of the core that was reached for the first time or
     /// far more often.
-    fn find_new(&mut self, said: &str, counts: &Counts) -> Option<String> {
+    fn find_new(&mut self, output: &str, counts: &Counts) -> Option<String> {
         let mut news = None;
         for point in Point::ALL {
             let count = counts.of(*point);
@@ -258,7 +258,7 @@ impl Coverage {
                 news = Some(point.name().to_owned());
             }
         }
-        for line in said.lines() {
+        for line in output.lines() {
             if self.sentences.insert(kind(line)) {
                 news = Some(line.to_owned());
             }
@@ -268,8 +268,8 @@ impl Coverage {
 }
 
 /// A hash that is equal for sentences which differ only in their digits.
-fn kind(said: &str) -> u64 {
-    let words: Vec<u8> = said.bytes().filter(|byte| !byte.is_ascii_digit()).collect();
+fn kind(output: &str) -> u64 {
+    let words: Vec<u8> = output.bytes().filter(|byte| !byte.is_ascii_digit()).collect();
     xxh3_64(&words)
 }
 

@@ -11,11 +11,11 @@ pub struct Row {
     /// The names under which `sim` counts it.
     pub simulated: &'static [&'static str],
     /// A further way in which the simulator makes it, or the only one if `sim` does not count it.
-    pub simulated_too: &'static str,
+    pub simulated_note: &'static str,
     /// The names under which `chaos` counts it.
     pub real: &'static [&'static str],
     /// Another test of it on real processes, or a limit of the one that is counted.
-    pub real_too: &'static str,
+    pub real_note: &'static str,
     /// The promises that are checked under it, by the letters of docs/reliability.md.
     pub checks: &'static str,
 }
@@ -24,11 +24,11 @@ const NONE: &[&str] = &[];
 
 const fn row(
     fault: &'static str,
-    (simulated, simulated_too): (&'static [&'static str], &'static str),
-    (real, real_too): (&'static [&'static str], &'static str),
+    (simulated, simulated_note): (&'static [&'static str], &'static str),
+    (real, real_note): (&'static [&'static str], &'static str),
     checks: &'static str,
 ) -> Row {
-    Row { fault, simulated, simulated_too, real, real_too, checks }
+    Row { fault, simulated, simulated_note, real, real_note, checks }
 }
 
 /// All rows.
@@ -151,8 +151,8 @@ pub const ROWS: &[Row] = &[
 pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) -> String {
     let mut table = "| fault | simulated | real processes | checked |\n|---|---|---|---|\n".to_owned();
     for row in ROWS {
-        let simulated = cell(row.simulated, row.simulated_too, simulated);
-        let real = cell(row.real, row.real_too, real);
+        let simulated = cell(row.simulated, row.simulated_note, simulated);
+        let real = cell(row.real, row.real_note, real);
         let _ = writeln!(table, "| {} | {simulated} | {real} | {} |", row.fault, row.checks);
     }
     table

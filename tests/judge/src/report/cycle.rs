@@ -18,7 +18,7 @@ pub(super) const STYLE: &str = "
 
 /// The section of one anomaly.
 pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
-    let mut edges = anomaly.cycle.iter().zip(&anomaly.sentences);
+    let mut edges = anomaly.cycle.iter().zip(&anomaly.explanation);
     let mut explanation = String::new();
     for transaction in &anomaly.transactions {
         let steps: Vec<_> =
@@ -31,7 +31,7 @@ pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
     }
 
     let (class, reading) = if anomaly.cycle.is_empty() {
-        ("proof", anomaly.sentences.join(". "))
+        ("proof", anomaly.explanation.join(". "))
     } else {
         ("proof cycle", "Each arrow means \"must come before\", so no order fits".to_owned())
     };

@@ -35,11 +35,11 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
                 let until = event
                     .until_micros
                     .map_or(String::new(), |until| format!(" for {}", span(until - event.from_micros.min(until))));
-                let says = format!("{name} {nodes} at {}{until} {detail}", span(event.from_micros));
+                let tooltip = format!("{name} {nodes} at {}{until} {detail}", span(event.from_micros));
                 lanes.entry(name).or_default().push((
                     event.from_micros,
                     axis.end_micros(run, event),
-                    says.trim().to_owned(),
+                    tooltip.trim().to_owned(),
                 ));
             }
             RunEventData::Note(text) => notes.push((event.from_micros, text.as_str())),
@@ -58,10 +58,10 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
     let mut y = TOP;
     for (name, faults) in &lanes {
         svg += &lane(name, y, FAULT_LANE);
-        for (from, until, says) in faults {
+        for (from, until, tooltip) in faults {
             let x = axis.x(*from);
             let width = (axis.x(*until) - x).max(3.0);
-            svg += &rect("fault", (x, y + 5.0), (width, FAULT_LANE - 10.0), says);
+            svg += &rect("fault", (x, y + 5.0), (width, FAULT_LANE - 10.0), tooltip);
         }
         y += FAULT_LANE;
     }
@@ -93,7 +93,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
 
     let hidden = shards.len().saturating_sub(SHARDS_SHOWN_MAX);
     let bottom = TOP + SHARD_LANE * (shards.len() - hidden) as f64;
-    let changes: usize = shards.values().map(|reigns| reigns.len() - 1).sum();
+    let changes: usize = shards.values().map(|leader_spans| leader_spans.len() - 1).sum();
     let hidden = if hidden > 0 { format!(", {hidden} shards not shown") } else { String::new() };
     let mut svg = open(&format!("Leaders: {changes} changes{hidden}"), bottom + BOTTOM);
     svg += &legend(run, shards.values().flatten().map(|(_, _, node)| *node));
@@ -101,15 +101,15 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
     svg += &axis.bands(run, TOP, bottom);
 
     let mut y = TOP;
-    for (shard, reigns) in shards.iter_mut().take(SHARDS_SHOWN_MAX) {
-        reigns.sort_unstable();
+    for (shard, leader_spans) in shards.iter_mut().take(SHARDS_SHOWN_MAX) {
+        leader_spans.sort_unstable();
         svg += &lane(&if *shard == 0 { "meta".to_owned() } else { format!("shard {shard}") }, y, SHARD_LANE);
-        for (i, (from, term, node)) in reigns.iter().enumerate() {
-            let until = reigns.get(i + 1).map_or(axis.until_micros, |(next, ..)| *next);
+        for (i, (from, term, node)) in leader_spans.iter().enumerate() {
+            let until = leader_spans.get(i + 1).map_or(axis.until_micros, |(next, ..)| *next);
             let (x, to) = (axis.x(*from), axis.x(until));
-            let says = format!("{} leads shard {shard} in term {term} from {}", node_name(run, *node), span(*from));
+            let tooltip = format!("{} leads shard {shard} in term {term} from {}", node_name(run, *node), span(*from));
             // A gap of a pixel shows a new term even if the node stays the same.
-            svg += &rect(&class(*node), (x, y + 2.5), ((to - x - 1.0).max(1.0), SHARD_LANE - 5.0), &says);
+            svg += &rect(&class(*node), (x, y + 2.5), ((to - x - 1.0).max(1.0), SHARD_LANE - 5.0), &tooltip);
         }
         y += SHARD_LANE;
     }

@@ -153,12 +153,12 @@ fn promises(judged: &CheckResults, outcome: &Outcome) -> String {
     };
 
     for finding in &judged.findings {
-        let words = finding.promise.description();
+        let words = finding.guarantee.description();
         match &finding.status {
             Status::Held(judged) => row(marks(Verdict::Ok), words, judged),
             Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
             Status::Undecided(why) => row(marks(Verdict::Undecided), words, why),
-            Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.why),
+            Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.reason),
         }
     }
     for (name, verdict, summary) in &outcome.workloads {

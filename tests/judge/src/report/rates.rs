@@ -123,14 +123,14 @@ fn points(slices: &Slices, axis: &Axis) -> String {
             _ => String::new(),
         };
         let per_second = |count| short(slices.per_second(count));
-        let says = format!(
+        let tooltip = format!(
             "at {}: {} done a second, {} refused, {} unknown{latency}",
             span(slice.from_micros),
             per_second(slice.ok),
             per_second(slice.fail),
             per_second(slice.unknown)
         );
-        svg += &rect("point", (from, TOP), (to - from, BOTTOM - TOP), &says);
+        svg += &rect("point", (from, TOP), (to - from, BOTTOM - TOP), &tooltip);
     }
     svg
 }

@@ -15,7 +15,7 @@ pub(super) struct Slices {
     pub(super) all: Vec<Slice>,
     pub(super) slice_micros: u64,
     latencies: Vec<u64>,
-    longest_silence_micros: u64,
+    longest_gap_micros: u64,
 }
 
 /// The operations that ended in a slice of time.
@@ -66,8 +66,8 @@ impl Slices {
         let mut latencies: Vec<_> = spans.into_iter().flatten().collect();
         latencies.sort_unstable();
         answered.sort_unstable();
-        let longest_silence_micros = answered.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-        Self { all, slice_micros, latencies, longest_silence_micros }
+        let longest_gap_micros = answered.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Self { all, slice_micros, latencies, longest_gap_micros }
     }
 
     /// The latency that this share of all successful operations did not exceed.
@@ -77,7 +77,7 @@ impl Slices {
 
     /// The longest time between two successful operations.
     pub(super) fn longest_gap_micros(&self) -> u64 {
-        self.longest_silence_micros
+        self.longest_gap_micros
     }
 
     /// The rate per second for this number of operations in a slice.

@@ -63,9 +63,9 @@ pub fn escaped(text: &str) -> String {
 
 /// A rectangle, with an optional tooltip.
 #[must_use]
-pub fn rect(class: &str, (x, y): (f64, f64), (width, height): (f64, f64), says: &str) -> String {
+pub fn rect(class: &str, (x, y): (f64, f64), (width, height): (f64, f64), tooltip: &str) -> String {
     let width = width.max(0.0);
-    let title = if says.is_empty() { String::new() } else { format!("<title>{}</title>", escaped(says)) };
+    let title = if tooltip.is_empty() { String::new() } else { format!("<title>{}</title>", escaped(tooltip)) };
     format!(r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}">{title}</rect>"#)
 }
 
@@ -83,8 +83,8 @@ pub fn line(class: &str, (x1, y1): (f64, f64), (x2, y2): (f64, f64)) -> String {
 
 /// A dot, with an optional tooltip.
 #[must_use]
-pub fn dot(class: &str, x: f64, y: f64, says: &str) -> String {
-    format!(r#"<circle class="{class}" cx="{x:.1}" cy="{y:.1}" r="4.5"><title>{}</title></circle>"#, escaped(says))
+pub fn dot(class: &str, x: f64, y: f64, tooltip: &str) -> String {
+    format!(r#"<circle class="{class}" cx="{x:.1}" cy="{y:.1}" r="4.5"><title>{}</title></circle>"#, escaped(tooltip))
 }
 
 /// Vertical lines of a scale over a height, each with its value below.

@@ -27,8 +27,8 @@ pub(super) fn section(promise: Guarantee, violated: &Counterexample) -> String {
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. {}; each bar goes from the \
          call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
         escaped(promise.term()),
-        escaped(&violated.why),
-        formatting::counterexample_intro(violated.operations.len(), violated.among, ""),
+        escaped(&violated.reason),
+        formatting::counterexample_intro(violated.operations.len(), violated.searched_count, ""),
         picture(&violated.operations[..violated.operations.len().min(SHOWN_MAX)])
     )
 }
@@ -65,15 +65,15 @@ fn picture(operations: &[Operation]) -> String {
         let open = if operation.completed.is_none() || operation.is_open_write() { " open" } else { "" };
         svg += &rect(&format!("bar{kind}{last}{open}"), (from, y + 20.0), ((to - from).max(3.0), BAR), "");
 
-        let says = format!(
+        let tooltip = format!(
             "client {}: {}  \u{2192} {}",
             operation.client,
             formatting::call(&operation.call),
             formatting::answer(operation)
         );
         // The text of a late operation begins further to the left, where it still fits.
-        let label_width = 6.6 * says.chars().count() as f64;
-        svg += &text(from.min(END - label_width).max(LEFT), y + 14.0, "start", "name", &says);
+        let label_width = 6.6 * tooltip.chars().count() as f64;
+        svg += &text(from.min(END - label_width).max(LEFT), y + 14.0, "start", "name", &tooltip);
     }
 
     svg + "</svg>\n"

@@ -15,7 +15,7 @@ pub(crate) struct SimFile {
     /// Sectors that were written since the last sync.
     dirty: BTreeSet<u64>,
     /// Sectors that a failed sync marked as clean: the cache shows them, and no later sync writes them.
-    ghosts: BTreeSet<u64>,
+    falsely_clean: BTreeSet<u64>,
 }
 
 impl SimFile {
@@ -35,7 +35,7 @@ impl SimFile {
         cached[offset..end].copy_from_slice(bytes);
         for sector in offset / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES {
             self.dirty.insert(sector as u64);
-            self.ghosts.remove(&(sector as u64));
+            self.falsely_clean.remove(&(sector as u64));
         }
     }
 
@@ -51,12 +51,12 @@ impl SimFile {
 
     /// Behaves as Linux does: the error is reported once, and the pages count as clean from then on.
     pub(crate) fn fail_sync(&mut self) {
-        self.ghosts.append(&mut self.dirty);
+        self.falsely_clean.append(&mut self.dirty);
     }
 
     /// Sectors that may or may not be on the disk.
     pub(crate) fn unsynced(&self) -> impl Iterator<Item = u64> {
-        self.dirty.union(&self.ghosts).copied()
+        self.dirty.union(&self.falsely_clean).copied()
     }
 
     /// Those of them whose loss would show, since the disk holds something else there.
@@ -79,7 +79,7 @@ impl SimFile {
             }
         }
         self.dirty.clear();
-        self.ghosts.clear();
+        self.falsely_clean.clear();
         self.cached.clone_from(&self.durable);
     }
 

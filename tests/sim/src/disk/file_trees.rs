@@ -23,11 +23,11 @@ pub(super) struct SimOpenFile {
     rows: Rc<RefCell<RowCache>>,
     number: u64,
     /// Its bytes when it was opened. Reads get these once the disk has forgotten the file.
-    opened: Bytes,
+    bytes_at_open: Bytes,
     /// The memory of its index.
     pub(super) index_bytes: u64,
     /// Whether a merge has asked to keep it open.
-    pub(super) is_kept: Cell<bool>,
+    pub(super) is_kept_open: Cell<bool>,
 }
 
 impl SimOpenFile {
@@ -47,19 +47,19 @@ impl SimOpenFile {
             inode,
             rows,
             number,
-            opened: opened.into(),
+            bytes_at_open: opened.into(),
             index_bytes,
-            is_kept: Cell::new(false),
+            is_kept_open: Cell::new(false),
         })
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        self.opened.len() as u64
+        self.bytes_at_open.len() as u64
     }
 
     /// Whether a server could still read it. A server closes files at any time, and opens them again by their paths.
     pub(super) fn is_reachable(&self) -> bool {
-        self.is_kept.get() || self.disk.inner.borrow().tree.find(&self.path) == Some(self.inode)
+        self.is_kept_open.get() || self.disk.inner.borrow().tree.find(&self.path) == Some(self.inode)
     }
 }
 
@@ -73,7 +73,7 @@ impl OpenFile for SimOpenFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
         let disk = self.disk.inner.borrow();
         let named = disk.tree.file_of(self.inode).map(|file| file.content());
-        let bytes = named.unwrap_or(&self.opened).get(usize::try_from(offset).unwrap_or(usize::MAX)..);
+        let bytes = named.unwrap_or(&self.bytes_at_open).get(usize::try_from(offset).unwrap_or(usize::MAX)..);
         let bytes = bytes.and_then(|bytes| bytes.get(..count)).map(Bytes::copy_from_slice);
         bytes.ok_or_else(|| StoreError(format!("{} is shorter than it was", self.path)))
     }

@@ -103,6 +103,6 @@ impl SimDisk {
 
     /// Switches the power off before the step with this number, counted from the disk's first one ever.
     pub fn power_off_at(&self, step: u64) {
-        self.inner.borrow_mut().off_at = Some(step);
+        self.inner.borrow_mut().power_off_step = Some(step);
     }
 }

@@ -82,11 +82,11 @@ struct Inner {
     /// The number of changing steps before the power is lost.
     steps_left: Option<u64>,
     fail_read: bool,
-    lies: bool,
+    ignores_syncs: bool,
     /// The number of changing steps since the disk was created.
     steps: u64,
     /// The number of the step before which the power is lost, counted from the disk's first one ever.
-    off_at: Option<u64>,
+    power_off_step: Option<u64>,
     /// The disk before each changing step, if images are recorded.
     images: Option<Vec<image::Image>>,
 }
@@ -112,9 +112,9 @@ impl SimDisk {
             unlinked_bytes: 0,
             steps_left: None,
             fail_read: false,
-            lies: false,
+            ignores_syncs: false,
             steps: 0,
-            off_at: None,
+            power_off_step: None,
             images: None,
         };
         Self { inner: Rc::new(RefCell::new(inner)) }
@@ -200,7 +200,7 @@ impl SimDisk {
 
     /// Makes syncs return Ok without any effect from now on, or ends that.
     pub fn lie_about_syncs(&self, lies: bool) {
-        self.inner.borrow_mut().lies = lies;
+        self.inner.borrow_mut().ignores_syncs = lies;
     }
 
     /// Sets the most bytes of all files together, beyond which the disk is full.
@@ -317,8 +317,8 @@ impl Inner {
 
     /// Counts a changing step, and fails if the power is off.
     fn step(&mut self) -> Result<(), DiskError> {
-        if self.off_at == Some(self.steps) {
-            self.off_at = None;
+        if self.power_off_step == Some(self.steps) {
+            self.power_off_step = None;
             self.steps_left = Some(0);
         }
         if self.steps_left != Some(0) {
@@ -412,7 +412,7 @@ impl Inner {
             file.fail_sync();
             return Err(io(format!("{path}: the sync failed")));
         }
-        if !self.lies {
+        if !self.ignores_syncs {
             file.sync();
         }
         Ok(())
@@ -423,7 +423,7 @@ impl Inner {
         self.counters.syncs += 1;
         self.fail_names(path)?;
         let inode = self.tree.find(path).ok_or_else(|| not_found(path))?;
-        if !self.lies {
+        if !self.ignores_syncs {
             self.tree.sync_directory(inode);
         }
         Ok(())

@@ -47,7 +47,7 @@ struct Inner {
     /// The files of each pin, and the tree from which it was taken.
     pins: BTreeMap<ReplicaId, (FileTree<SimOpenFile>, ReplicaId)>,
     /// Keys that lookups miss, until their tree is made anew.
-    missed: BTreeMap<ReplicaId, Bytes>,
+    hidden_keys: BTreeMap<ReplicaId, Bytes>,
     stored: BTreeMap<FileId, Bytes>,
     /// The stored indexes that the last writes replaced, the newest write last, if a journal is kept.
     journal: Option<VecDeque<(FileId, Option<Bytes>)>>,
@@ -133,7 +133,7 @@ impl MemoryStore {
     pub fn hide_random_key(&self, replica: ReplicaId, random: &mut fastrand::Rng) -> Option<Bytes> {
         let mut inner = self.inner.borrow_mut();
         let (key, _) = random.choice(inner.trees.get(&replica)?.range(b"", usize::MAX).ok()?)?;
-        inner.missed.insert(replica, key.clone());
+        inner.hidden_keys.insert(replica, key.clone());
         Some(key)
     }
 
@@ -195,12 +195,16 @@ impl MemoryStore {
     }
 
     fn misses(&self, tree: ReplicaId, key: &[u8]) -> bool {
-        self.inner.borrow().missed.get(&tree).is_some_and(|missed| missed == key)
+        self.inner.borrow().hidden_keys.get(&tree).is_some_and(|missed| missed == key)
     }
 
     /// Fails if lookups miss a key. The scrub finds that, and so does a scan outside a turn.
     fn check_filters(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.inner.borrow().missed.get(&tree).map_or(Ok(()), |_| Err(StoreError("a filter lacks a key".to_owned())))
+        self.inner
+            .borrow()
+            .hidden_keys
+            .get(&tree)
+            .map_or(Ok(()), |_| Err(StoreError("a filter lacks a key".to_owned())))
     }
 }
 
@@ -209,7 +213,7 @@ impl Inner {
         let mut replaced = Replaced::default();
         let mut counted = BTreeSet::new();
         for (files, tree) in pins.filter_map(|pin| self.pins.get(pin)) {
-            for file in files.files().filter(|file| file.is_kept.get()) {
+            for file in files.files().filter(|file| file.is_kept_open.get()) {
                 let mut live = self.trees.get(tree).into_iter().flat_map(FileTree::files);
                 if !live.any(|other| std::ptr::eq(other, file)) && counted.insert(std::ptr::from_ref(file)) {
                     replaced.memory_bytes += file.index_bytes;
@@ -265,7 +269,7 @@ impl FileTrees for MemoryStore {
         let inner = self.inner.borrow();
         let path = SimFileDisk::path(path);
         let files = inner.trees.get(&tree).into_iter().flat_map(FileTree::files);
-        files.filter(|file| file.path() == path).for_each(|file| file.is_kept.set(true));
+        files.filter(|file| file.path() == path).for_each(|file| file.is_kept_open.set(true));
     }
 
     fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]) {
@@ -345,7 +349,7 @@ impl StateStore for MemoryStore {
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
         inner.trees.remove(&tree);
-        inner.missed.remove(&tree);
+        inner.hidden_keys.remove(&tree);
         inner.pins.remove(&tree);
         inner.charge_disk();
         Ok(())

@@ -41,8 +41,8 @@ fn every_judge_of_facts_is_asked() {
             vec![Fact::AnsweredStaleRead {
                 place: place(1),
                 at: Revision(7),
-                asked_micros_max: Some(1),
-                told_micros: Some(2),
+                requested_age_micros_max: Some(1),
+                reported_age_micros: Some(2),
                 current_at_micros: Some(0),
             }],
         ),

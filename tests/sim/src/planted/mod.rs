@@ -42,7 +42,7 @@ pub const VARIABLE: &str = "KV_PLANTED";
 const BUGS: &str = "tests/sim/bugs";
 
 /// The folders in which an edit's text must occur exactly once. A few bugs are in the simulator's own clients and checks.
-const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
+const SOURCE_DIRECTORIES: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
 pub const SEARCHES: [&str; 14] = [
@@ -171,7 +171,7 @@ pub fn read_all(root: &Path) -> Result<Vec<Bug>, String> {
 /// Names each edit whose text does not occur exactly once, and each pair that overlaps.
 pub fn planted_sources(root: &Path, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, String>, String> {
     let mut sources = BTreeMap::new();
-    for folder in SEARCHED {
+    for folder in SOURCE_DIRECTORIES {
         for path in files(root, Path::new(folder))? {
             let is_left_out =
                 path.iter().skip(2).any(|part| ["tests", "tests.rs", "bin", "planted"].iter().any(|no| part == *no));

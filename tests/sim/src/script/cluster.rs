@@ -58,7 +58,7 @@ pub struct Cluster {
     in_flight: BTreeMap<(NodeId, NodeId), Vec<PeerMessage>>,
     requests: u64,
     /// The nodes know of each other that they run this build.
-    have_met: bool,
+    are_connected: bool,
 }
 
 impl Cluster {
@@ -81,7 +81,7 @@ impl Cluster {
             held_files: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             requests: 0,
-            have_met: false,
+            are_connected: false,
         }
     }
 
@@ -109,7 +109,7 @@ impl Cluster {
             self.add_trace(node, format!("does not start: {error}"));
         }
         self.perform(node, started?);
-        if self.have_met {
+        if self.are_connected {
             self.connect_all();
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Cluster {
 
     /// Tells all running nodes that they are connected, and that all run this build.
     pub fn connect_all(&mut self) {
-        self.have_met = true;
+        self.are_connected = true;
         let running: Vec<_> = self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(id, _)| *id).collect();
         for node in &running {
             for peer in running.iter().filter(|peer| *peer != node) {
@@ -166,7 +166,7 @@ impl Cluster {
         if let Some(lost) = lost.and_then(|batch| self.formatter.block(node, &batch)) {
             self.add_trace(node, format!("loses {lost}"));
         }
-        if self.have_met {
+        if self.are_connected {
             self.hosts.values_mut().for_each(|host| host.push_input(Input::Contact { peer: node, level: None }));
         }
         // Messages that the node had sent are still under way. Those to the node are lost.

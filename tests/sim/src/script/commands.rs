@@ -66,7 +66,7 @@ use super::{
 const DEADLINE_MILLIS: u64 = 5_000;
 
 /// The number of sessions that [`open_sessions`] opens in one turn.
-const OPENED_AT_ONCE: u64 = 1_024;
+const SESSIONS_PER_TURN: u64 = 1_024;
 
 /// A script that is being run.
 #[derive(Default)]
@@ -346,7 +346,7 @@ fn open_sessions(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     cluster.number_from(Some(UNNUMBERED));
     for opened in 1..=count {
         cluster.submit(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY, None));
-        if opened == count || opened.is_multiple_of(OPENED_AT_ONCE) {
+        if opened == count || opened.is_multiple_of(SESSIONS_PER_TURN) {
             cluster.settle();
         }
     }

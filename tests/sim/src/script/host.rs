@@ -19,7 +19,7 @@ use crate::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimLogDisk};
 /// The size of a segment of the log, in bytes.
 const SEGMENT_BYTES: usize = 256 * 1024;
 /// The time that a turn takes, in microseconds.
-const MICROS_OF_TURN: u64 = 1;
+const TURN_MICROS: u64 = 1;
 
 /// A machine.
 pub struct Host {
@@ -162,7 +162,7 @@ impl Host {
 
     /// Takes a turn, if there are inputs or remaining work.
     pub fn turn(&mut self) -> Option<Vec<Output>> {
-        let now = self.micros + MICROS_OF_TURN;
+        let now = self.micros + TURN_MICROS;
         let process = self.process.as_mut().filter(|process| !process.inbox.is_empty() || process.node.has_more())?;
         self.micros = now;
         let mut outputs = Vec::new();

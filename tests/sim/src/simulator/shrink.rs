@@ -28,14 +28,14 @@ pub struct ShrunkRun {
     pub trials: u64,
 }
 
-/// Shrinks a failing run for as long as `may_go_on` allows; it is asked before each trial.
+/// Shrinks a failing run for as long as `should_continue` allows; it is asked before each trial.
 ///
 /// # Panics
 /// If the run did not fail.
 #[must_use]
-pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> bool) -> ShrunkRun {
+pub fn shrink(report: Report, history: History, should_continue: &mut dyn FnMut() -> bool) -> ShrunkRun {
     let property = report.failure.as_ref().expect("only what fails is shrunk").property;
-    let mut search = Search { best: ShrunkRun { report, history, trials: 0 }, property, may_go_on };
+    let mut search = Search { best: ShrunkRun { report, history, trials: 0 }, property, should_continue };
     loop {
         let before = search.best.report.plan.to_text();
         search.shorten();
@@ -52,7 +52,7 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
         search.drop_single_faults("faults_kept", faults, |counts| counts.faults.iter().sum());
         search.drop_single_faults("divergences.kept", divergences, |counts| counts.divergences_drawn);
         search.drop_single_faults("losses.kept", losses, |counts| counts.losses_drawn);
-        search.drop_single_faults("unaware.kept", unaware, |counts| counts.unaware_drawn);
+        search.drop_single_faults("unaware.kept", unaware, |counts| counts.stale_leaders_drawn);
         search.drop_single_faults("members.kept", operations, |counts| counts.operations_drawn);
 
         if search.best.report.plan.to_text() == before {
@@ -62,7 +62,7 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
 }
 
 /// Choices and the smaller values to try, in order.
-const SMALLER: &[(&str, &[u64])] = &[
+const SHRINK_CANDIDATES: &[(&str, &[u64])] = &[
     ("nodes", &[3]),
     ("replication", &[3]),
     ("shards", &[1, 2, 4]),
@@ -102,7 +102,7 @@ const SMALLER: &[(&str, &[u64])] = &[
 struct Search<'a> {
     best: ShrunkRun,
     property: &'static str,
-    may_go_on: &'a mut dyn FnMut() -> bool,
+    should_continue: &'a mut dyn FnMut() -> bool,
 }
 
 impl Search<'_> {
@@ -113,7 +113,7 @@ impl Search<'_> {
         for setting in settings {
             plan.set(setting).expect("the names of choices are right here");
         }
-        if plan.to_text() == self.best.report.plan.to_text() || !(self.may_go_on)() {
+        if plan.to_text() == self.best.report.plan.to_text() || !(self.should_continue)() {
             return false;
         }
         self.best.trials += 1;
@@ -184,7 +184,7 @@ impl Search<'_> {
     }
 
     fn make_smaller(&mut self) {
-        for (name, values) in SMALLER {
+        for (name, values) in SHRINK_CANDIDATES {
             let prefix = format!("{name} = ");
             for value in *values {
                 let text = self.best.report.plan.to_text();

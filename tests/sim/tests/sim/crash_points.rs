@@ -8,7 +8,7 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
     let summary = run(CrashTestConfig { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
     println!("{summary}");
     assert_eq!(summary.failure, None);
-    let looks = summary.looks;
+    let looks = summary.stats;
     assert!(looks.checkpoints > 100, "{looks:?}");
     assert!(looks.major_compactions > 0, "{looks:?}");
     assert!(looks.recycled > 5, "{looks:?}");

@@ -23,7 +23,7 @@ struct Host {
     bootstrapper: Option<Bootstrapper>,
     member_of: Option<BootstrapRecord>,
     /// The cluster that this process was told of first, by its command line or by a greeting.
-    told_of: Option<ClusterId>,
+    known_cluster: Option<ClusterId>,
     is_partitioned: bool,
 }
 
@@ -54,7 +54,7 @@ impl Run {
         let start = start(host, ["a:1", "b:1", "c:1"], self.hosts[host].file.clone(), self.rng.u128(..));
         let (bootstrapper, outputs) = Bootstrapper::listed(start, self.cluster_id, TICK_MICROS).unwrap();
         self.hosts[host].bootstrapper = Some(bootstrapper);
-        self.hosts[host].told_of = self.cluster_id;
+        self.hosts[host].known_cluster = self.cluster_id;
         self.perform(host, outputs)
     }
 
@@ -89,7 +89,7 @@ impl Run {
             Err("an empty disk takes an old id")
         } else if self.hosts[..LISTED].iter().any(is_of_another) {
             Err("a second cluster is founded beside a listed member")
-        } else if self.hosts[host].told_of.is_some_and(|cluster| cluster != record.cluster_id()) {
+        } else if self.hosts[host].known_cluster.is_some_and(|cluster| cluster != record.cluster_id()) {
             Err("a node that knows of a cluster founds another")
         } else {
             Ok(())
@@ -111,7 +111,7 @@ impl Run {
             return;
         };
 
-        host.told_of.get_or_insert(cluster);
+        host.known_cluster.get_or_insert(cluster);
         if !self.ignores_handshakes {
             bootstrapper.record_handshake(cluster);
         }

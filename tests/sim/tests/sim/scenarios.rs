@@ -24,13 +24,13 @@ fn play_twice(scenarios: u64, run: fn(u64, Trace) -> ScenarioOutcome) {
 
 #[test]
 fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
-    play_twice(changes::SEEDS_FOR_ALL, changes::run);
+    play_twice(changes::SCENARIO_COUNT, changes::run);
 }
 
 #[test]
 #[ignore = "slow"]
 fn nothing_that_a_caller_waits_for_needs_a_tick() {
-    play_twice(wakeups::SEEDS_FOR_ALL, wakeups::run);
+    play_twice(wakeups::SCENARIO_COUNT, wakeups::run);
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn a_wait_for_durability_needs_no_tick_behind_the_probe_of_a_read() {
 #[test]
 #[ignore = "slow"]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
-    play_twice(limits::SEEDS_FOR_ALL, limits::run);
+    play_twice(limits::SCENARIO_COUNT, limits::run);
 
     let kept = [
         // The leader crashes before its followers have applied its note of the time.
@@ -71,7 +71,7 @@ fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() 
         // Promises delay an election, and a client begins its pause just before that ends.
         5_079,
     ];
-    for seed in (1..=pauses::SEEDS_FOR_ALL).chain(kept) {
+    for seed in (1..=pauses::SCENARIO_COUNT).chain(kept) {
         let played = pauses::run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }
@@ -83,7 +83,7 @@ fn shards_commit_and_keys_expire_while_faults_last() {
     // A leader loses long messages. Its disk hangs too in the first of these, and it misses a slow follower in the second.
     // In the third, delayed writes make one long entry. In the fourth, a retry from before a rewind comes due.
     let kept = [146, 182, 12, 15];
-    for seed in (1..=sustained_faults::SEEDS_FOR_ALL).chain(kept) {
+    for seed in (1..=sustained_faults::SCENARIO_COUNT).chain(kept) {
         let played = sustained_faults::run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }

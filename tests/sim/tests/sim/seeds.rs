@@ -69,9 +69,9 @@ fn clusters_that_lost_a_majority_go_on() {
         })
     });
     let told = told.reduce(RecoveryStats::and).unwrap();
-    assert!(told.whole > 0, "{told:?}");
-    assert!(told.shortened > 0, "{told:?}");
-    assert!(told.anew > 0, "{told:?}");
+    assert!(told.intact > 0, "{told:?}");
+    assert!(told.truncated > 0, "{told:?}");
+    assert!(told.recreated > 0, "{told:?}");
     assert!(told.interrupted > 0, "{told:?}");
 }
 
@@ -83,7 +83,7 @@ fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
     });
     let told = told.reduce(RecoveryStats::and).unwrap();
-    assert!(told.shortened > 0, "{told:?}");
+    assert!(told.truncated > 0, "{told:?}");
     assert!(told.interrupted > 0, "{told:?}");
 }
 

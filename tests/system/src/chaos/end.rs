@@ -23,7 +23,8 @@ const LINES_SHOWN_MAX: usize = 5;
 pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), String> {
     watch::handle_unexpected_exits(world);
     for node in world.nodes() {
-        let is_down = world.cluster.borrow().process(node).is_none() && !world.out.borrow().contains(&node);
+        let is_down =
+            world.cluster.borrow().process(node).is_none() && !world.permanently_down.borrow().contains(&node);
         if is_down {
             world.cluster.borrow_mut().spawn(node)?;
         }
@@ -31,7 +32,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
 
     // After a violation, or with a node that stays out, changes may never end.
     let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
-    let can_settle = world.out.borrow().is_empty() && !has_failed;
+    let can_settle = world.permanently_down.borrow().is_empty() && !has_failed;
     if can_settle && let Err(why) = changes::settle(world).await {
         world.record_missed_deadline(why);
     }

@@ -44,7 +44,7 @@ use crate::{
 /// The cluster must be whole this long after its start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time of load before the first fault.
-const CALM: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 /// Default deadline of a call.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Number of clients, each with connections and a router of its own.
@@ -106,7 +106,7 @@ async fn until_interrupted(
     if let Some(world) = world.get() {
         world.is_interrupted.set(true);
         // Once the faults have stopped by themselves, only checks are left, and those need the nodes.
-        if !world.stops.replace(true) || world.active_faults() > 0 {
+        if !world.is_stopping.replace(true) || world.active_faults() > 0 {
             let _cut_short = timeout(UNDO_TIMEOUT, running).await;
         }
     }
@@ -121,7 +121,7 @@ fn make_directory(options: &Options) -> Result<PathBuf, String> {
     fs::create_dir(&directory).map_err(|error| format!("{} can't be made: {error}", directory.display()))?;
     let directory = directory.canonicalize().map_err(|error| error.to_string())?;
     let seed = fs::write(directory.join("seed"), format!("{}\n", options.seed));
-    let maker = fs::write(directory.join(disks::MAKER), format!("{}\n", std::process::id()));
+    let maker = fs::write(directory.join(disks::PID_FILE), format!("{}\n", std::process::id()));
     seed.and(maker).map_err(|error| format!("{}: {error}", directory.display()))?;
     Ok(directory)
 }
@@ -186,7 +186,7 @@ async fn run_in(
         http_data: !options.command.is_empty(),
         disks: Options::any_requires(nemeses, Requirement::Disks),
         clocks: Options::any_requires(nemeses, Requirement::Clocks),
-        lies: options.lying_syncs,
+        fake_syncs: options.lying_syncs,
         secure: options.secure,
         flags: options.all_server_flags(nemeses),
     };
@@ -250,7 +250,7 @@ async fn run_in(
 
     let contacts = connection_info(&world.cluster.borrow(), token);
     let under_faults = async {
-        sleep(CALM).await;
+        sleep(WARM_UP).await;
         let application = world.application.get_or_init(|| Application::new(options, directory, contacts));
         let command = async { (run_application(world, options, application).await, world.recorder.micros()) };
         tokio::join!(inject_faults(world, options, nemeses), command)
@@ -330,9 +330,9 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
 /// Runs the user's command, if there is one, and says whether it succeeded. Its end is the end of the faults.
 async fn run_application(world: &World, options: &Options, application: &Application) -> bool {
     let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_made() < least);
-    let outcome = application.run(|| lacks_faults() && !world.stops.get()).await;
+    let outcome = application.run(|| lacks_faults() && !world.is_stopping.get()).await;
     if !options.command.is_empty() {
-        world.stops.set(true);
+        world.is_stopping.set(true);
     }
 
     match &outcome {
@@ -361,12 +361,12 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
     let time = async {
         let began = Instant::now();
         while began.elapsed().as_secs() < options.secs()
-            && !world.stops.get()
+            && !world.is_stopping.get()
             && options.faults.is_none_or(|most| world.faults_made() < most)
         {
             sleep(Duration::from_millis(100)).await;
         }
-        world.stops.set(true);
+        world.is_stopping.set(true);
         Ok(())
     };
 
@@ -374,7 +374,7 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
         async {
             let ended = join_all(runs).await;
             // A nemesis that fails ends the run. All nemeses end when the time is over.
-            world.stops.set(true);
+            world.is_stopping.set(true);
             ended
         },
         time

@@ -21,7 +21,7 @@ pub(crate) struct LongestWaits {
     /// Of one call that succeeded.
     call: Duration,
     /// Between two acknowledged writes of any clients.
-    silence: Duration,
+    write_gap: Duration,
 }
 
 impl LongestWaits {
@@ -33,14 +33,14 @@ impl LongestWaits {
         let mut moments: Vec<_> = writes.filter_map(ended).collect();
         moments.sort_unstable();
         let silence = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-        Self { call: done.filter_map(took).max().unwrap_or_default(), silence: Duration::from_micros(silence) }
+        Self { call: done.filter_map(took).max().unwrap_or_default(), write_gap: Duration::from_micros(silence) }
     }
 }
 
 impl fmt::Display for LongestWaits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let call = self.call.as_secs_f64();
-        let silence = self.silence.as_secs_f64();
+        let silence = self.write_gap.as_secs_f64();
         write!(f, "{call:.3} s for a call that succeeded, {silence:.3} s without any acknowledged write")
     }
 }
@@ -103,6 +103,6 @@ mod tests {
         let text = "0 c1 1@0 put k a sync => 2@1000 written 1 absent\n1 c1 3@2000 put k b sync => 4@9000 written 2 absent\n\
                     2 c1 5@9000 get k linearizable => 6@99000 failed Timeout NotApplied\n";
         let waits = LongestWaits::of(&operations(text));
-        assert_eq!(waits, LongestWaits { call: Duration::from_millis(7), silence: Duration::from_millis(8) });
+        assert_eq!(waits, LongestWaits { call: Duration::from_millis(7), write_gap: Duration::from_millis(8) });
     }
 }

@@ -215,12 +215,12 @@ fn write_files(run: &Run, judged: &CheckResults, outcome: &Outcome, arguments: &
 }
 
 fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
-    let JepsenHistory { registers, transactions, remarks, missing_values, unreadable_times } = history;
+    let JepsenHistory { registers, transactions, ignored_entries, missing_values, unreadable_times } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
         return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
     }
-    if remarks > 0 {
-        print(&format!("ignored  {remarks} entries of the nemesis or lines of other text\n"));
+    if ignored_entries > 0 {
+        print(&format!("ignored  {ignored_entries} entries of the nemesis or lines of other text\n"));
     }
     if unreadable_times > 0 {
         print(&format!(

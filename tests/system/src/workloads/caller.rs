@@ -16,7 +16,7 @@ use kv_judge::history::{
 };
 
 /// Bytes of a long value.
-const LONG_BYTES: usize = 700;
+const LARGE_VALUE_BYTES: usize = 700;
 
 /// A client with its own number, which makes one call at a time.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl Caller {
     /// A unique value. Every third is long and repetitive, so that checkpoint files get compressed blocks.
     pub fn unique_value(&mut self) -> String {
         let value = self.unique();
-        let bytes = if self.values.is_multiple_of(3) { LONG_BYTES } else { 0 };
+        let bytes = if self.values.is_multiple_of(3) { LARGE_VALUE_BYTES } else { 0 };
         format!("{value:-<bytes$}")
     }
 

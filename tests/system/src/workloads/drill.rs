@@ -22,7 +22,7 @@ const WRITERS: usize = 4;
 /// Number of keys of a transaction.
 const KEYS: usize = 4;
 /// Number of transactions that must succeed before the backup begins.
-const BEFORE: usize = 16;
+const TRANSACTIONS_BEFORE_BACKUP: usize = 16;
 
 /// A backup, and what it must have.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Drill {
         });
 
         let taking = async {
-            for _ in 0..BEFORE {
+            for _ in 0..TRANSACTIONS_BEFORE_BACKUP {
                 write().await?;
             }
             // Only transactions that were acknowledged before the backup began must be in it.

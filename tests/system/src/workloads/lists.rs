@@ -40,7 +40,7 @@ pub(super) async fn transact(common: &SharedState, caller: &Caller, random: &mut
         _ => Method::Interactive,
     };
     let count = if method == Method::Get { 1 } else { random.usize(2..=STEPS_MAX) };
-    let keys = common.shape.keys.max(1);
+    let keys = common.config.keys.max(1);
     let age = common.elements.load(Ordering::Relaxed).unsigned_abs() / keys / APPENDS_PER_KEY;
 
     let mut steps = Vec::new();

@@ -158,9 +158,9 @@ pub struct Load {
 /// The state that the tasks share.
 #[derive(Debug)]
 struct SharedState {
-    shape: LoadConfig,
+    config: LoadConfig,
     recorder: Recorder,
-    stops: AtomicBool,
+    is_stopping: AtomicBool,
     /// All keys that were written.
     keys: Mutex<BTreeSet<String>>,
     /// The next element for a list of `transactions`.
@@ -172,29 +172,29 @@ struct SharedState {
 impl Load {
     /// Starts the tasks on these clients, in turn. Must be called in a runtime of Tokio.
     #[must_use]
-    pub fn start(clients: &[Client], recorder: &Recorder, shape: &LoadConfig) -> Self {
-        Self::start_with_suffix(clients, recorder, shape, "")
+    pub fn start(clients: &[Client], recorder: &Recorder, config: &LoadConfig) -> Self {
+        Self::start_with_suffix(clients, recorder, config, "")
     }
 
     /// The same on a cluster that has other keys. In the store, but not in the history, each key ends with `suffix`.
     #[must_use]
-    pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, shape: &LoadConfig, suffix: &str) -> Self {
+    pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, config: &LoadConfig, suffix: &str) -> Self {
         let common = Arc::new(SharedState {
-            shape: shape.clone(),
+            config: config.clone(),
             recorder: recorder.clone(),
-            stops: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             keys: Mutex::default(),
             elements: AtomicI64::new(1),
             snapshots: AtomicU64::new(0),
         });
-        let tasks = clients.iter().cycle().zip(shape.assignments()).zip(0..);
+        let tasks = clients.iter().cycle().zip(config.assignments()).zip(0..);
         let tasks = tasks.map(|((client, workload), number)| {
-            let caller = Caller::new(client.clone(), recorder.clone(), number, shape.deadline).with_suffix(suffix);
+            let caller = Caller::new(client.clone(), recorder.clone(), number, config.deadline).with_suffix(suffix);
             tokio::spawn(tasks::run(Arc::clone(&common), workload, caller))
         });
         Self {
             recorder: recorder.clone(),
-            deadline: shape.deadline,
+            deadline: config.deadline,
             suffix: suffix.to_owned(),
             tasks: tasks.collect(),
             common,
@@ -206,7 +206,7 @@ impl Load {
     /// # Errors
     /// If a task panicked.
     pub async fn stop(&mut self) -> Result<(), String> {
-        self.common.stops.store(true, Ordering::Relaxed);
+        self.common.is_stopping.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
             task.await.map_err(|error| format!("a task of the load failed: {error}"))?;
         }
@@ -221,7 +221,7 @@ impl Load {
     /// The number of snapshots that were read, if a workload takes any.
     #[must_use]
     pub fn snapshots(&self) -> Option<u64> {
-        let takes_any = self.common.shape.workloads.contains(&Workload::Transactions);
+        let takes_any = self.common.config.workloads.contains(&Workload::Transactions);
         takes_any.then(|| self.common.snapshots.load(Ordering::Relaxed))
     }
 
@@ -252,7 +252,7 @@ impl Load {
     /// Stop the tasks before, and wait until the cluster is whole.
     pub async fn final_reads(&self, client: Client) -> (usize, Vec<String>) {
         self.recorder.final_reads();
-        let number = self.common.shape.assignments().len() as u64;
+        let number = self.common.config.assignments().len() as u64;
         let caller = Caller::new(client, self.recorder.clone(), number, self.deadline.max(Duration::from_secs(5)))
             .with_suffix(&self.suffix);
         let keys = self.all_keys();
@@ -323,7 +323,7 @@ mod tests {
         let recorder = recorder(directory.path());
         let kv = MemoryKv::new();
 
-        let shape = LoadConfig {
+        let config = LoadConfig {
             workloads: Workload::ALL.to_vec(),
             tasks: 12,
             keys: 2,
@@ -333,7 +333,7 @@ mod tests {
             seed: 5,
         };
 
-        let mut load = Load::start(&[kv.client()], &recorder, &shape);
+        let mut load = Load::start(&[kv.client()], &recorder, &config);
         for _ in 0..40 {
             tokio::task::yield_now().await;
         }

@@ -18,16 +18,16 @@ const LIST_ELEMENTS_MAX: usize = 60;
 const BOUNDED_MS: std::ops::Range<u64> = 20..2_000;
 /// Deadlines of the writes of `sessions`, in milliseconds. They are about as long as a write takes, so that some are
 /// answered in time.
-const HASTY_MS: std::ops::Range<u64> = 1..40;
+const SHORT_DEADLINE_MS: std::ops::Range<u64> = 1..40;
 /// Maximum number of tokens that the `async` workload keeps to ask about later. More replace the oldest.
 const TOKENS_KEPT: usize = 16;
 
 /// Runs until the load is stopped.
 pub(super) async fn run(common: Arc<SharedState>, workload: Workload, caller: Caller) {
     let number = caller.number();
-    let random = fastrand::Rng::with_seed(common.shape.seed ^ (number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let random = fastrand::Rng::with_seed(common.config.seed ^ (number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mut task = Task { common, workload, caller, random, tokens: Vec::new() };
-    while !task.common.stops.load(Ordering::Relaxed) {
+    while !task.common.is_stopping.load(Ordering::Relaxed) {
         match workload {
             Workload::Register => task.register().await,
             Workload::Append => task.append().await,
@@ -52,12 +52,12 @@ struct Task {
 impl Task {
     /// One of the keys that are in use now.
     fn key(&mut self) -> String {
-        let age = self.common.recorder.micros() / 1_000_000 / self.common.shape.key_secs.max(1);
-        format!("{}/{age}/{}", self.workload, self.random.u64(0..self.common.shape.keys.max(1)))
+        let age = self.common.recorder.micros() / 1_000_000 / self.common.config.key_secs.max(1);
+        format!("{}/{age}/{}", self.workload, self.random.u64(0..self.common.config.keys.max(1)))
     }
 
     async fn pause(&mut self) {
-        let micros = u64::try_from(self.common.shape.pause.as_micros()).unwrap_or(u64::MAX);
+        let micros = u64::try_from(self.common.config.pause.as_micros()).unwrap_or(u64::MAX);
         match self.random.u64(0..=micros.saturating_mul(2)) {
             0 => tokio::task::yield_now().await,
             micros => sleep(Duration::from_micros(micros)).await,
@@ -181,7 +181,7 @@ impl Task {
     async fn write_with_short_deadline(&mut self) {
         let key = self.key();
         let patient = self.caller.deadline;
-        self.caller.deadline = Duration::from_millis(self.random.u64(HASTY_MS));
+        self.caller.deadline = Duration::from_millis(self.random.u64(SHORT_DEADLINE_MS));
         for _ in 0..self.random.u8(1..4) {
             let change = self.put(&key);
             let return_previous = self.random.bool();

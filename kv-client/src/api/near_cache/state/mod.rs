@@ -30,13 +30,13 @@ const AGE_MICROS_MAX: u64 = 10_000_000;
 /// Rounds begin so many times within a bound. That leaves two thirds of the bound for one round.
 const ROUNDS_PER_BOUND: u64 = 3;
 /// Most microseconds between the beginnings of two rounds.
-const PACE_MICROS_MAX: u64 = 1_000_000;
+const ROUND_INTERVAL_MICROS_MAX: u64 = 1_000_000;
 /// An arc is followed for so many rounds after a read.
 const LINGER_ROUNDS: u64 = 30;
 /// Microseconds without questions after a failure, and after a refusal that would come again.
 const BACKOFF_MICROS: (u64, u64) = (200_000, 5_000_000);
 /// An arc that is more revisions behind than this begins anew, because its changes would take too long to fetch.
-const BEHIND_MAX: u64 = 1 << 20;
+const REVISION_LAG_MAX: u64 = 1 << 20;
 
 /// The counts of a [near-cache](crate::ClientBuilder::near_cache) since its client was made, and its present size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,9 +97,9 @@ struct ArcState {
     last: Position,
     /// All changes above `start` and up to `place` have dropped their entries. Entries from before `start` are void.
     start: Revision,
-    place: Option<Revision>,
+    synced_revision: Option<Revision>,
     /// The last of these changes, or `start`. A read from before it may have missed a change of its key.
-    changed: Revision,
+    last_change: Revision,
     /// All changes from before this time are at or below `place`.
     fresh_as_of: Option<Time>,
     /// The round under way: its beginning, and the revision that `place` must reach.
@@ -107,7 +107,7 @@ struct ArcState {
     last_round: Option<Time>,
     paused_until: Time,
     /// Reads want a round every so many microseconds, until this time.
-    pace_micros: u64,
+    round_interval_micros: u64,
     wanted_until: Time,
     /// Whether a task calls [`State::next`] for it.
     has_task: bool,
@@ -160,9 +160,9 @@ impl State {
     /// Notes that a key is read with this bound. Returns the first position of its arc if the caller must start a task for it.
     pub(super) fn record_demand(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
         let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
-        let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(PACE_MICROS_MAX);
-        if pace_micros <= arc.pace_micros || now >= arc.wanted_until {
-            arc.pace_micros = pace_micros;
+        let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(ROUND_INTERVAL_MICROS_MAX);
+        if pace_micros <= arc.round_interval_micros || now >= arc.wanted_until {
+            arc.round_interval_micros = pace_micros;
             arc.wanted_until = now.plus_micros(LINGER_ROUNDS * pace_micros);
         }
         (!std::mem::replace(&mut arc.has_task, true)).then_some(*first)
@@ -193,7 +193,7 @@ impl State {
     pub(super) fn fill(&mut self, key: &[u8], read: &Read) {
         let Some((_, arc)) = self.arcs.range(..=ring::position(key)).next_back() else { return };
         let has_newer = self.entries.peek(key).is_some_and(|cached| cached.read_at >= read.revision);
-        if read.revision < arc.changed || has_newer {
+        if read.revision < arc.last_change || has_newer {
             return;
         }
         self.forget(key);
@@ -222,9 +222,9 @@ impl State {
         self.entries.clear();
         self.statistics.bytes = 0;
         for arc in self.arcs.values_mut() {
-            self.statistics.resets += u64::from(arc.place.is_some());
-            let ArcState { last, pace_micros, wanted_until, .. } = *arc;
-            *arc = ArcState { last, pace_micros, wanted_until, ..ArcState::default() };
+            self.statistics.resets += u64::from(arc.synced_revision.is_some());
+            let ArcState { last, round_interval_micros, wanted_until, .. } = *arc;
+            *arc = ArcState { last, round_interval_micros, wanted_until, ..ArcState::default() };
         }
     }
 
@@ -244,9 +244,9 @@ impl State {
             return Step::End;
         }
         if followed.round.is_some() {
-            return Step::Ask(Query { arc, after: followed.place, asked_at: now });
+            return Step::Ask(Query { arc, after: followed.synced_revision, asked_at: now });
         }
-        let due = followed.last_round.map_or(now, |last| last.plus_micros(followed.pace_micros));
+        let due = followed.last_round.map_or(now, |last| last.plus_micros(followed.round_interval_micros));
         match due.max(followed.paused_until).micros_since(now) {
             0 => {
                 followed.last_round = Some(now);
@@ -288,7 +288,7 @@ impl State {
         }
 
         // A round proves freshness only as of its start, and only once the cache has caught up with its revision.
-        if let Some((began, _)) = arc.round.take_if(|(_, revision)| arc.place >= Some(*revision)) {
+        if let Some((began, _)) = arc.round.take_if(|(_, revision)| arc.synced_revision >= Some(*revision)) {
             arc.fresh_as_of = Some(began);
         }
         self.arcs.insert(first, arc);
@@ -296,12 +296,12 @@ impl State {
 
     fn begin_round(&mut self, arc: &mut ArcState, asked_at: Time, revision: Revision) {
         arc.round = Some((asked_at, revision));
-        if arc.place > Some(revision) {
+        if arc.synced_revision > Some(revision) {
             // The nodes run on older copies of their data. The revisions of the entries mean nothing any more.
             self.entries.clear();
             self.statistics.bytes = 0;
         }
-        if arc.place.is_none_or(|place| place > revision || revision.0 - place.0 > BEHIND_MAX) {
+        if arc.synced_revision.is_none_or(|place| place > revision || revision.0 - place.0 > REVISION_LAG_MAX) {
             self.reset_arc(arc);
         }
     }
@@ -309,10 +309,10 @@ impl State {
     /// Skips the changes up to the revision of the round. That makes all entries from before it void.
     fn reset_arc(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
-        self.statistics.resets += u64::from(arc.place.is_some());
+        self.statistics.resets += u64::from(arc.synced_revision.is_some());
         arc.start = revision;
-        arc.changed = revision;
-        arc.place = Some(revision);
+        arc.last_change = revision;
+        arc.synced_revision = Some(revision);
     }
 
     fn apply_changes(&mut self, arc: &mut ArcState, changes: &Changes) {
@@ -321,10 +321,10 @@ impl State {
             if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.place) {
                 self.invalidate(key);
             }
-            arc.changed = arc.changed.max(change.place);
+            arc.last_change = arc.last_change.max(change.place);
         }
         // A shard that has given the arc away has nothing more to tell. The next round finds the new one.
-        if arc.place.replace(changes.revision) == Some(changes.revision) {
+        if arc.synced_revision.replace(changes.revision) == Some(changes.revision) {
             arc.round = None;
         }
     }

@@ -62,7 +62,7 @@ impl Election {
     /// As [`Client::watch`](crate::Client::watch).
     pub async fn observe(&self) -> Result<Leaders> {
         let watching = Watch::new(self.backend.clone(), Keys::key(&self.name)).initial().await?;
-        Ok(Leaders { watching, told: None, is_named: false })
+        Ok(Leaders { watching, last_item: None, has_seen_key: false })
     }
 }
 
@@ -72,9 +72,9 @@ impl Election {
 pub struct Leaders {
     watching: Watching,
     /// The last item.
-    told: Option<Option<Entry>>,
+    last_item: Option<Option<Entry>>,
     /// Whether an event has named the key since the start, or since a loss of history.
-    is_named: bool,
+    has_seen_key: bool,
 }
 
 impl fmt::Debug for Leaders {
@@ -100,15 +100,15 @@ impl Stream for Leaders {
                     Some(Entry { value: entry.value, revision: entry.revision })
                 }
                 Event::Delete { .. } | Event::Expired { .. } => None,
-                Event::Synced if !self.is_named => None,
+                Event::Synced if !self.has_seen_key => None,
                 Event::HistoryLost => {
-                    self.is_named = false;
+                    self.has_seen_key = false;
                     continue;
                 }
                 Event::Synced | Event::Progress(_) => continue,
             };
-            self.is_named = true;
-            if self.told.replace(leader.clone()).as_ref() != Some(&leader) {
+            self.has_seen_key = true;
+            if self.last_item.replace(leader.clone()).as_ref() != Some(&leader) {
                 return Poll::Ready(Some(Ok(leader)));
             }
         }

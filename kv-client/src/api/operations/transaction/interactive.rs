@@ -76,9 +76,9 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         let mut conflicts = 0;
 
         loop {
-            let notes = Arc::new(Mutex::new(TxnState::default()));
-            let result = body(Txn { backend: backend.clone(), deadline, notes: notes.clone() }).await;
-            let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
+            let state = Arc::new(Mutex::new(TxnState::default()));
+            let result = body(Txn { backend: backend.clone(), deadline, state: state.clone() }).await;
+            let commit = std::mem::take(&mut *lock(&state)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
 
             if !commit.is_read_only() && !budget.has_time_to_write() {
@@ -143,7 +143,7 @@ impl<T, E> fmt::Debug for Interactive<'_, T, E> {
 pub struct Txn {
     backend: Backend,
     deadline: Instant,
-    notes: Arc<Mutex<TxnState>>,
+    state: Arc<Mutex<TxnState>>,
 }
 
 impl fmt::Debug for Txn {
@@ -170,24 +170,24 @@ impl Txn {
         let key = key_of(key.as_ref())?;
         let entry = self.read(key.clone()).await?;
         let by =
-            lock(&self.notes).commit.steps.increments.iter().find(|(counter, _)| *counter == key).map(|(_, by)| *by);
+            lock(&self.state).commit.steps.increments.iter().find(|(counter, _)| *counter == key).map(|(_, by)| *by);
         let Some(by) = by else { return Ok(entry) };
         Ok(Some(Entry { value: sum(entry.as_ref().map(|entry| &entry.value), by)?, revision: Revision(0) }))
     }
 
     async fn read(&self, key: Key) -> Result<Option<Entry>> {
-        if let Some(known) = lock(&self.notes).cached_entry(&key) {
+        if let Some(known) = lock(&self.state).cached_entry(&key) {
             return Ok(known);
         }
         let get = Get::new(self.backend.clone(), key.as_bytes()).consistency(Consistency::Linearizable);
         let entry = get.deadline(time_left(self.deadline)).await?;
-        let mut notes = lock(&self.notes);
-        if notes.reads.len() >= TRANSACTION_KEYS_MAX && !notes.reads.contains_key(&key) {
+        let mut state = lock(&self.state);
+        if state.reads.len() >= TRANSACTION_KEYS_MAX && !state.reads.contains_key(&key) {
             let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; divide it");
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
         // Of concurrent reads of one key, the first answer counts.
-        Ok(notes.reads.entry(key).or_insert(entry).clone())
+        Ok(state.reads.entry(key).or_insert(entry).clone())
     }
 
     /// Writes a key, without a time to live: it becomes permanent.
@@ -204,7 +204,7 @@ impl Txn {
     /// this run, it keeps the deadline which that one gave.
     pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
         let earlier =
-            lock(&self.notes).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
+            lock(&self.state).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
         let lifetime = earlier.map_or(Lifetime::Kept, |earlier| earlier.put.unwrap_or_default().1);
         self.write(key.as_ref(), Some((value.into(), Ok(lifetime))));
     }
@@ -252,7 +252,7 @@ impl Txn {
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(Transaction) -> Transaction) {
-        let commit = &mut lock(&self.notes).commit;
+        let commit = &mut lock(&self.state).commit;
         *commit = change(std::mem::take(commit));
     }
 }

@@ -77,40 +77,40 @@ enum HandlerOutcome {
     Lost,
 }
 
-pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<JobContext>) -> Result<JobOutcome> {
+pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Result<JobOutcome> {
     let delivery = &*delivery;
 
     // The claim may have taken so long that another consumer has the message by now.
     let is_held = async {
-        if delivery.age() < rules.visibility / 2 {
+        if delivery.age() < context.visibility / 2 {
             return Ok(true);
         }
-        delivery.renew(&|error| (rules.report)(Trouble::Outage(error))).await
+        delivery.renew(&|error| (context.report)(Trouble::Outage(error))).await
     };
     let is_held = tokio::select! {
         biased;
-        () = rules.stop.clone() => None,
+        () = context.stop.clone() => None,
         is_held = is_held => Some(is_held?),
     };
     let handled = match is_held {
-        Some(true) => handle(delivery, &rules).await?,
+        Some(true) => handle(delivery, &context).await?,
         Some(false) => HandlerOutcome::Lost,
         None => HandlerOutcome::Stopped,
     };
 
-    let (ending, end) = match handled {
+    let (disposition, end) = match handled {
         HandlerOutcome::Succeeded => (Disposition::of(Verdict::Done)?, JobOutcome::Done),
         HandlerOutcome::Stopped => (Disposition::of(Verdict::Release)?, JobOutcome::Released),
         HandlerOutcome::Failed(nack) => {
-            (rules.report)(Trouble::Failed(delivery, &nack.reason));
+            (context.report)(Trouble::Failed(delivery, &nack.reason));
             (delivery.group.disposition_for(&supported_nack(nack, delivery).await?).await?, JobOutcome::Failed)
         }
         HandlerOutcome::Lost => {
-            (rules.report)(Trouble::Lost(delivery));
+            (context.report)(Trouble::Lost(delivery));
             return Ok(JobOutcome::Lost);
         }
     };
-    settle(delivery, &ending, end, &rules).await
+    settle(delivery, &disposition, end, &context).await
 }
 
 /// The nearest failure that the cluster takes. A refusal would end the whole worker because of one message.
@@ -125,26 +125,26 @@ fn has_fired(signal: &Signal) -> bool {
 }
 
 /// Runs the handler to its end, and keeps its message meanwhile.
-async fn handle(delivery: &Delivery, rules: &Arc<JobContext>) -> Result<HandlerOutcome> {
+async fn handle(delivery: &Delivery, context: &Arc<JobContext>) -> Result<HandlerOutcome> {
     // In a task of its own, the handler can neither hold up the extensions nor end the worker by a panic.
     let (cancel, is_cancelled) = watch::channel(false);
     let job = Job { delivery: delivery.clone(), is_cancelled };
     let mut task = JoinSet::new();
-    let shared = Arc::clone(rules);
+    let shared = Arc::clone(context);
     task.spawn(async move { (shared.handler)(job).await });
 
-    let mut keeping = std::pin::pin!(keep_alive(delivery, rules).fuse());
+    let mut keeping = std::pin::pin!(keep_alive(delivery, context).fuse());
     let cause = tokio::select! {
         biased;
         Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
             None => HandlerOutcome::Succeeded,
             // The stop may be the cause, as when one signal has reached a whole group of processes.
-            Some(_) if has_fired(&rules.stop) => HandlerOutcome::Stopped,
+            Some(_) if has_fired(&context.stop) => HandlerOutcome::Stopped,
             Some(nack) => HandlerOutcome::Failed(nack),
         }),
-        () = rules.cancel.clone() => Ok(HandlerOutcome::Stopped),
+        () = context.cancel.clone() => Ok(HandlerOutcome::Stopped),
         kept = &mut keeping => kept.map(|()| HandlerOutcome::Lost),
-        () = sleep(rules.hold) => Ok(HandlerOutcome::Failed(Nack::new(format!("the job was cancelled after {:?}", rules.hold)))),
+        () = sleep(context.hold) => Ok(HandlerOutcome::Failed(Nack::new(format!("the job was cancelled after {:?}", context.hold)))),
     };
 
     cancel.send_replace(true);
@@ -156,7 +156,7 @@ async fn handle(delivery: &Delivery, rules: &Arc<JobContext>) -> Result<HandlerO
             }
         }
     };
-    let ended = timeout(rules.grace, cleaning).await.ok().flatten();
+    let ended = timeout(context.grace, cleaning).await.ok().flatten();
     task.shutdown().await;
 
     let has_succeeded = ended.is_some_and(|ended| nack_of(ended).is_none());
@@ -176,8 +176,8 @@ fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinErr
 }
 
 /// Extends the visibility time. It ends only when the delivery is lost.
-async fn keep_alive(delivery: &Delivery, rules: &JobContext) -> Result<()> {
-    delivery.keep_and_report(&|error| (rules.report)(Trouble::Outage(error))).await?;
+async fn keep_alive(delivery: &Delivery, context: &JobContext) -> Result<()> {
+    delivery.keep_and_report(&|error| (context.report)(Trouble::Outage(error))).await?;
 
     // The handler has settled the message itself, and may have more to do.
     if delivery.is_settling() {
@@ -188,16 +188,21 @@ async fn keep_alive(delivery: &Delivery, rules: &JobContext) -> Result<()> {
 
 /// Sends a verdict until the cluster takes it. It counts even after the visibility time, unless another consumer has
 /// claimed the message. So a job that has ended during an outage does not run again.
-async fn settle(delivery: &Delivery, ending: &Disposition, end: JobOutcome, rules: &JobContext) -> Result<JobOutcome> {
+async fn settle(
+    delivery: &Delivery,
+    disposition: &Disposition,
+    end: JobOutcome,
+    context: &JobContext,
+) -> Result<JobOutcome> {
     let began = Instant::now();
     // After an unknown outcome, it may be this very verdict that makes the next try late.
     let mut may_be_settled = delivery.is_settling();
     loop {
-        let error = match delivery.group.settle_batch(&[delivery.id()], ending).await {
+        let error = match delivery.group.settle_batch(&[delivery.id()], disposition).await {
             Ok(()) => return Ok(end),
             Err(error) if is_late(&error) && may_be_settled => return Ok(end),
             Err(error) if is_late(&error) => {
-                (rules.report)(Trouble::Lost(delivery));
+                (context.report)(Trouble::Lost(delivery));
                 return Ok(JobOutcome::Lost);
             }
             Err(error) if error.may_pass() => error,
@@ -205,9 +210,9 @@ async fn settle(delivery: &Delivery, ending: &Disposition, end: JobOutcome, rule
         };
 
         may_be_settled |= error.outcome() == Outcome::Unknown;
-        (rules.report)(Trouble::Outage(&error));
-        if has_fired(&rules.cancel) || (!rules.retries_outages && began.elapsed() > rules.visibility) {
-            (rules.report)(Trouble::Unsettled(delivery));
+        (context.report)(Trouble::Outage(&error));
+        if has_fired(&context.cancel) || (!context.retries_outages && began.elapsed() > context.visibility) {
+            (context.report)(Trouble::Unsettled(delivery));
             return Ok(JobOutcome::Lost);
         }
         sleep(RETRY_DELAY).await;

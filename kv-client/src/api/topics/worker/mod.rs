@@ -199,7 +199,7 @@ impl Work {
         let drain = self.drain;
         let cancel = either(stop.clone().then(move |()| sleep(drain)), cancel);
 
-        let rules = JobContext {
+        let context = JobContext {
             handler: self.handler,
             visibility: self.consume.visibility,
             hold: self.hold,
@@ -211,10 +211,10 @@ impl Work {
         };
         let mut worker = Worker {
             consume: self.consume.batch(self.concurrency.min(BATCH_MAX)),
-            rules: Arc::new(rules),
+            context: Arc::new(context),
             concurrency: self.concurrency,
             idle: self.idle,
-            left: self.limit,
+            remaining: self.limit,
             jobs: JoinSet::new(),
             held: Vec::new(),
             worked: Worked::default(),
@@ -246,11 +246,11 @@ impl IntoFuture for Work {
 
 struct Worker {
     consume: Consume,
-    rules: Arc<JobContext>,
+    context: Arc<JobContext>,
     concurrency: usize,
     idle: Option<Duration>,
     /// The number of deliveries that it may still claim.
-    left: u64,
+    remaining: u64,
     jobs: JoinSet<Result<JobOutcome>>,
     /// The deliveries of its jobs.
     held: Vec<Weak<Delivery>>,
@@ -263,30 +263,30 @@ impl Worker {
         let Some(mut claims) = self.join().await? else { return Ok(()) };
         let mut idle_since = Instant::now();
         // Whether it has read the partitions since its last job. Waits may not have told it of a message yet.
-        let mut has_looked = true;
+        let mut has_polled = true;
 
-        while self.left > 0 {
+        while self.remaining > 0 {
             let free = self.concurrency - self.jobs.len();
             let idle_end = self.idle.filter(|_| self.jobs.is_empty()).and_then(|idle| idle_since.checked_add(idle));
-            let is_idle = idle_end.is_some_and(|end| end <= Instant::now()) && !claims.turns.has_ready();
+            let is_idle = idle_end.is_some_and(|end| end <= Instant::now()) && !claims.scheduler.has_ready();
 
             tokio::select! {
                 biased;
-                () = self.rules.stop.clone() => break,
+                () = self.context.stop.clone() => break,
                 Some(end) = self.jobs.join_next() => {
                     self.count(end)?;
                     idle_since = Instant::now();
-                    has_looked = false;
+                    has_polled = false;
                 }
                 () = async {}, if is_idle => {
-                    if std::mem::replace(&mut has_looked, true) {
+                    if std::mem::replace(&mut has_polled, true) {
                         break;
                     }
                     let Some(anew) = self.join().await? else { break };
                     claims = anew;
                 }
-                number = claims.turns.next(), if free > 0 => {
-                    let count = free.min(BATCH_MAX).min(self.left.try_into().unwrap_or(usize::MAX));
+                number = claims.scheduler.next(), if free > 0 => {
+                    let count = free.min(BATCH_MAX).min(self.remaining.try_into().unwrap_or(usize::MAX));
                     match number {
                         Ok(number) => self.claim(&mut claims, number, count).await?,
                         Err(error) => self.back_off_or_fail(error).await?,
@@ -303,7 +303,7 @@ impl Worker {
         loop {
             let joined = tokio::select! {
                 biased;
-                () = self.rules.stop.clone() => return Ok(None),
+                () = self.context.stop.clone() => return Ok(None),
                 joined = Claims::join(self.consume.clone()) => joined,
             };
             match joined {
@@ -317,7 +317,7 @@ impl Worker {
         // After an outage a claim could overtake the extension or the verdict of a job, and so start that job again.
         self.held.retain(|delivery| delivery.strong_count() > 0);
         if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_expiring()) {
-            claims.turns.requeue(number);
+            claims.scheduler.requeue(number);
             sleep(RETRY_DELAY).await;
             return Ok(());
         }
@@ -325,7 +325,7 @@ impl Worker {
         let mut claiming = pin!(claims.claim_in(number, count));
         let claimed = tokio::select! {
             claimed = &mut claiming => claimed,
-            () = self.rules.cancel.clone() => timeout(LAST_CLAIM_MAX, claiming).await.unwrap_or_else(|_| Ok(Batch::empty())),
+            () = self.context.cancel.clone() => timeout(LAST_CLAIM_MAX, claiming).await.unwrap_or_else(|_| Ok(Batch::empty())),
         };
 
         let mut batch = match claimed {
@@ -333,20 +333,20 @@ impl Worker {
             Err(error) => return self.back_off_or_fail(error).await,
         };
         for delivery in batch.take_all() {
-            self.left = self.left.saturating_sub(1);
+            self.remaining = self.remaining.saturating_sub(1);
             let delivery = Arc::new(delivery);
             self.held.push(Arc::downgrade(&delivery));
-            self.jobs.spawn(job::run(delivery, Arc::clone(&self.rules)));
+            self.jobs.spawn(job::run(delivery, Arc::clone(&self.context)));
         }
         Ok(())
     }
 
     /// Pauses after an error that may pass, and returns any other.
     async fn back_off_or_fail(&mut self, error: Error) -> Result<()> {
-        if !(error.may_pass() && self.rules.retries_outages) {
+        if !(error.may_pass() && self.context.retries_outages) {
             return Err(error);
         }
-        (self.rules.report)(Trouble::Outage(&error));
+        (self.context.report)(Trouble::Outage(&error));
         sleep(RETRY_DELAY).await;
         Ok(())
     }

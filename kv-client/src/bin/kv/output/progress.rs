@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{Format, Output, exit::Exit};
 
 /// Time between two lines that differ only in how much was sent.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// A wait that follows no operation writes no line if it is shorter than this.
 const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
 
@@ -43,7 +43,7 @@ pub(crate) struct OperationMessages {
     /// When it is carried out: "node 2 is drained".
     pub(crate) done: String,
     /// The command that shows how far it is.
-    pub(crate) look: &'static str,
+    pub(crate) status_command: &'static str,
 }
 
 /// Submits an operation, and waits until it is carried out if there is a time for that.
@@ -53,10 +53,10 @@ pub(crate) async fn submit(
     told: OperationMessages,
     output: &Output,
 ) -> Result<(), Exit> {
-    let OperationMessages { begun, done, look } = told;
+    let OperationMessages { begun, done, status_command } = told;
     let Some(time) = wait else {
         operation.await.map_err(Exit::Admin)?;
-        return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
+        return report(&format!("{begun}; `{status_command}` shows how far it is"), false, output);
     };
 
     let mut display = Display::new(&begun);
@@ -71,13 +71,15 @@ pub(crate) async fn submit(
         Some(Ok(progress)) if progress.is_done() => report(&done, true, output),
         Some(Ok(progress)) => {
             let time = humantime::format_duration(time);
-            let message =
-                format!("not done after {time}: {}\n    The cluster goes on; `{look}` shows how far it is.", progress);
+            let message = format!(
+                "not done after {time}: {}\n    The cluster goes on; `{status_command}` shows how far it is.",
+                progress
+            );
             Err(Exit::NotReady { message, waited: true })
         }
         Some(Err(error)) => Err(Exit::Admin(error)),
         None => Err(Exit::Failure(format!(
-            "interrupted. An operation that was accepted goes on; `{look}` shows how far it is"
+            "interrupted. An operation that was accepted goes on; `{status_command}` shows how far it is"
         ))),
     }
 }
@@ -147,7 +149,7 @@ impl Display {
             bar.set_position(percent as u64);
             bar.set_message(awaited);
         } else if Instant::now() >= self.quiet_until {
-            self.quiet_until = Instant::now() + LINE_EVERY;
+            self.quiet_until = Instant::now() + PROGRESS_LINE_INTERVAL;
             eprintln!("waiting: {awaited}");
         }
     }
@@ -174,7 +176,8 @@ impl Display {
             step
         };
         let news = (progress.done, progress.steps.iter().map(steady).collect());
-        let is_old = |(last, at): &(ProgressKey, Instant)| *last == news && now.duration_since(*at) < LINE_EVERY;
+        let is_old =
+            |(last, at): &(ProgressKey, Instant)| *last == news && now.duration_since(*at) < PROGRESS_LINE_INTERVAL;
         if progress.is_done() || progress.steps.is_empty() || self.last.as_ref().is_some_and(is_old) {
             return None;
         }

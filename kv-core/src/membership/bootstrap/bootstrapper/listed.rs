@@ -15,12 +15,12 @@ const LISTEN_MICROS: u64 = 5_000_000;
 #[derive(Clone, Debug)]
 pub(super) struct ListedNodeState {
     ticks_left: u64,
-    known: Option<ClusterId>,
+    known_cluster: Option<ClusterId>,
 }
 
 impl ListedNodeState {
-    pub(super) fn new(known: Option<ClusterId>, tick_micros: u64) -> Self {
-        Self { ticks_left: LISTEN_MICROS.div_ceil(tick_micros.max(1)), known }
+    pub(super) fn new(known_cluster: Option<ClusterId>, tick_micros: u64) -> Self {
+        Self { ticks_left: LISTEN_MICROS.div_ceil(tick_micros.max(1)), known_cluster }
     }
 
     pub(super) fn tick(&mut self) {
@@ -28,24 +28,24 @@ impl ListedNodeState {
     }
 
     pub(super) fn record_handshake(&mut self, cluster: ClusterId) {
-        self.known.get_or_insert(cluster);
+        self.known_cluster.get_or_insert(cluster);
     }
 
     pub(super) fn may_bootstrap(&self) -> bool {
-        self.known.is_none() && self.ticks_left == 0
+        self.known_cluster.is_none() && self.ticks_left == 0
     }
 
     pub(super) fn may_adopt(&self, cluster: ClusterId) -> bool {
-        self.known.is_none_or(|known| known == cluster)
+        self.known_cluster.is_none_or(|known| known == cluster)
     }
 
     pub(super) fn knows_cluster(&self) -> bool {
-        self.known.is_some()
+        self.known_cluster.is_some()
     }
 
     /// Why it founds no cluster, if it knows of one.
     pub(super) fn wait_reason(&self) -> Option<String> {
-        let cluster = self.known?;
+        let cluster = self.known_cluster?;
         Some(format!(
             "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \
              on a new directory, with only another member in --peers; to found a new cluster, stop the old one's \

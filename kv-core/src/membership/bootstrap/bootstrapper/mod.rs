@@ -90,9 +90,9 @@ pub struct Bootstrapper {
     /// The identity file on disk, or the one that is being written.
     file: IdentityFile,
     phase: Phase,
-    incarnations_drawn: u64,
+    incarnations_generated: u64,
     /// At the lowest member: the last announcement of each other member.
-    heard: BTreeMap<NodeId, Announcement>,
+    announcements: BTreeMap<NodeId, Announcement>,
     /// Members that were started with another configuration.
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
@@ -153,8 +153,8 @@ impl Bootstrapper {
             file: IdentityFile { node: start.node, incarnation: Incarnation(0), lowest: None, record: None },
             start,
             phase: Phase::Unbootstrapped,
-            incarnations_drawn: 0,
-            heard: BTreeMap::new(),
+            incarnations_generated: 0,
+            announcements: BTreeMap::new(),
             misconfigured: BTreeSet::new(),
             is_misconfigured: false,
             waiting: String::new(),
@@ -288,7 +288,7 @@ impl Bootstrapper {
         }
 
         let listens = self.listening.as_ref().is_some_and(|listening| listening.ticks_left > 0);
-        listens && self.is_lowest() && self.others().iter().all(|node| self.heard.contains_key(node))
+        listens && self.is_lowest() && self.others().iter().all(|node| self.announcements.contains_key(node))
     }
 
     /// Continues with the identity file that is now on disk.
@@ -328,8 +328,8 @@ impl Bootstrapper {
         if self.is_lowest() {
             let was_complete = self.all_are_unbootstrapped();
             let bound = other.lowest == self.file.lowest;
-            self.heard.insert(from, other);
-            debug_assert!(self.heard.len() < self.start.settings.members.len(), "only other members are heard");
+            self.announcements.insert(from, other);
+            debug_assert!(self.announcements.len() < self.start.settings.members.len(), "only other members are heard");
 
             // The announcement asks for bindings once all are unfounded. It goes out at once, and again to a member
             // that is not bound yet, so that the founding need not wait for ticks.
@@ -375,7 +375,7 @@ impl Bootstrapper {
         }
 
         // The member's earlier announcement is void, and must not count towards a record.
-        self.heard.remove(&from);
+        self.announcements.remove(&from);
         if self.start.settings.members.contains_key(&from) {
             self.misconfigured.insert(from);
         }
@@ -422,7 +422,7 @@ impl Bootstrapper {
         if !self.may_bootstrap() {
             return;
         }
-        let all_are_bound = self.heard.values().all(|other| other.lowest == self.file.lowest);
+        let all_are_bound = self.announcements.values().all(|other| other.lowest == self.file.lowest);
         if self.phase != Phase::Unbootstrapped || !self.is_lowest() || !self.all_are_unbootstrapped() || !all_are_bound
         {
             return;
@@ -439,7 +439,7 @@ impl Bootstrapper {
 
         let settings = &self.start.settings;
         let member = |(node, address): (&NodeId, &String)| {
-            let (incarnation, zone, weight) = match self.heard.get(node) {
+            let (incarnation, zone, weight) = match self.announcements.get(node) {
                 Some(other) => (other.incarnation, &other.zone, other.weight),
                 None => (self.file.incarnation, &self.start.zone, self.start.weight),
             };
@@ -449,7 +449,7 @@ impl Bootstrapper {
         let members: Vec<Member> = settings.members.iter().map(member).collect();
 
         // A member other than the lowest sets `bind` to say that it can place by zones.
-        let all_can = self.can_place_by_zones() && self.heard.values().all(|other| other.bind);
+        let all_can = self.can_place_by_zones() && self.announcements.values().all(|other| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
 
@@ -498,7 +498,7 @@ impl Bootstrapper {
         }
 
         let awaited = self.others().into_iter().filter(|node| {
-            if self.is_lowest() { !self.heard.contains_key(node) } else { Some(*node) == self.lowest() }
+            if self.is_lowest() { !self.announcements.contains_key(node) } else { Some(*node) == self.lowest() }
         });
         let names: Vec<_> = awaited
             .map(|node| {
@@ -526,8 +526,8 @@ impl Bootstrapper {
     }
 
     fn generate_incarnation(&mut self) -> Incarnation {
-        let drawn = self.incarnations_drawn;
-        self.incarnations_drawn += 1;
+        let drawn = self.incarnations_generated;
+        self.incarnations_generated += 1;
         Incarnation(xxh3_128_with_seed(&self.start.entropy.to_le_bytes(), drawn))
     }
 
@@ -557,7 +557,7 @@ impl Bootstrapper {
     }
 
     fn all_are_unbootstrapped(&self) -> bool {
-        self.heard.len() + 1 == self.start.settings.members.len()
+        self.announcements.len() + 1 == self.start.settings.members.len()
     }
 }
 

@@ -32,7 +32,7 @@ fn choose(cluster: &mut Cluster, shard: ShardId, leader: NodeId) {
     nodes.sort_by_key(|node| *node != leader);
 
     cluster.plan(&ClusterCommand::SetPreferredLeader { shard, epoch: row.epoch, nodes });
-    cluster.planner_input.chosen.insert(shard);
+    cluster.planner_input.operator_chosen_leaders.insert(shard);
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_chosen_leader_stays_in_each_mode_until_its_mark_is_gone() {
         assert_eq!(cluster.map().shards[1..=8], before.shards[1..=8], "zone {zone:?}");
         assert_eq!(counts(&cluster), with_marks, "zone {zone:?}");
 
-        cluster.planner_input.chosen.clear();
+        cluster.planner_input.operator_chosen_leaders.clear();
         cluster.settle();
         assert_eq!(counts(&cluster), without_marks, "zone {zone:?}");
     }

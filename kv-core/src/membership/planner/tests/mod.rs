@@ -73,12 +73,12 @@ impl Cluster {
 
     fn commands(&self) -> Vec<ClusterCommand> {
         let map = &self.map();
-        let is_reached = |node: NodeId| !self.silent.contains(&node);
+        let is_reachable = |node: NodeId| !self.silent.contains(&node);
         next_commands(&PlannerContext {
             map,
             replication: self.replication,
             planner_input: &self.planner_input,
-            is_reached,
+            is_reachable,
         })
     }
 
@@ -302,7 +302,7 @@ fn one_never_becomes_two() {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
-        is_reached: |node| node != NodeId(3),
+        is_reachable: |node| node != NodeId(3),
     });
     let two =
         commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
@@ -374,7 +374,7 @@ fn plans_that_hang_stop_no_others() {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
-        is_reached: |node| !silent.contains(&node),
+        is_reachable: |node| !silent.contains(&node),
     });
 
     assert!(
@@ -392,7 +392,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
-        is_reached: |_| true,
+        is_reachable: |_| true,
     });
     let two =
         commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
@@ -423,7 +423,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
-        is_reached: |_| true,
+        is_reachable: |_| true,
     });
     let one =
         commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
@@ -447,7 +447,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
-        is_reached: |node| node != nodes[1],
+        is_reachable: |node| node != nodes[1],
     });
 
     let names = |command: &ClusterCommand| match command {
@@ -465,7 +465,8 @@ fn a_larger_cluster_moves_more_shards_at_a_time() {
         for _ in 0..6 {
             let map = &cluster.map();
             let planner_input = &PlannerInput::default();
-            let commands = next_commands(&PlannerContext { map, replication: 3, planner_input, is_reached: |_| true });
+            let commands =
+                next_commands(&PlannerContext { map, replication: 3, planner_input, is_reachable: |_| true });
             assert!(commands.len() <= PLANS_MAX);
             commands.iter().for_each(|command| cluster.plan(command));
         }

@@ -69,7 +69,7 @@ impl Pins {
         // Pins that are dropped or narrow take their room for a moment longer, so the attempt is worth repeating.
         let shares = PinBudget::of(scope);
         let freeing_bytes: u64 = self.freeing.values().map(|kept| kept.memory_bytes).sum();
-        let is_behind = self.is_narrowing() && self.kept.memory_bytes > shares.assured as u64;
+        let is_behind = self.is_narrowing() && self.kept.memory_bytes > shares.guaranteed as u64;
         if is_behind || freeing_bytes > shares.small as u64 {
             return Err(CutRefusal::Cooldown(0));
         }
@@ -100,13 +100,13 @@ impl Pins {
     fn has_memory(&self, demand: PinRequest<'_>, scope: &SnapshotScope<'_>) -> bool {
         let shares = PinBudget::of(scope);
         let new = demand.costs(scope.replicas);
-        if final_bytes(new.iter().copied()) <= shares.of_a_cut || self.final_bytes(&new, scope) <= shares.assured {
+        if final_bytes(new.iter().copied()) <= shares.per_cut || self.final_bytes(&new, scope) <= shares.guaranteed {
             return true;
         }
 
         // Busy memtables alone take half of the budget. So one cut of any size is admitted beside small ones, unless
         // writers would take its memory at once.
-        let is_pressed = scope.replicas.tables_bytes() > scope.cx.settings.tables_bytes_max / 4 * 3;
+        let is_pressed = scope.replicas.memtable_bytes() > scope.cx.settings.tables_bytes_max / 4 * 3;
         !is_pressed && self.final_bytes(&[], scope) <= shares.small
     }
 
@@ -132,7 +132,7 @@ impl Pins {
         }
         let has_lasted = last_within(3 * CHECKPOINT_MICROS).is_some();
 
-        let bytes_max = PinBudget::of(scope).of_a_cut / demand.shards.len().max(1);
+        let bytes_max = PinBudget::of(scope).per_cut / demand.shards.len().max(1);
         let large = demand.states(scope.replicas).filter(|(_, state)| state.bytes_needed_for(demand.keys) > bytes_max);
         for shard in large.map(|(replica, _)| replica.shard()).collect::<Vec<_>>() {
             point!(CheckpointForAPin);
@@ -144,7 +144,7 @@ impl Pins {
     /// Drops the newest cut of the user who has the most, if these users have fewer. Returns whether it did.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
-        let greediest = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.made, *name)).max();
+        let greediest = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
 
         // With a difference of one, two users would take the last place from each other for ever.
         let Some((.., name)) = greediest.filter(|(count, ..)| *count > Some(own + 1)) else { return false };
@@ -162,8 +162,8 @@ impl Pins {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {
             if cut.is_readable && cut.users.iter().any(|user| users.contains(user)) {
-                let known = oldest.entry(name.coordinator).or_insert((cut.made, *name));
-                *known = (cut.made, *name).min(*known);
+                let known = oldest.entry(name.coordinator).or_insert((cut.created_at, *name));
+                *known = (cut.created_at, *name).min(*known);
             }
         }
         oldest.into_values().for_each(|(_, name)| scope.report(name, CutStep::Refused(CutRefusal::NoCapacity)));

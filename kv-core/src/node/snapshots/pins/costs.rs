@@ -8,19 +8,19 @@ use crate::{replica::cut::PinOrigin, state::memtable::tables::Footprint, storage
 /// The parts of the memtables' budget by which pins are judged, in bytes.
 pub(super) struct PinBudget {
     /// Pins never keep more. With a smaller rest, checkpoints would be tiny.
-    pub(super) most: usize,
+    pub(super) max: usize,
     /// Pins may keep so much, whatever writers want, while checkpoints work.
-    pub(super) assured: usize,
+    pub(super) guaranteed: usize,
     /// Up to here, all pins together are small.
     pub(super) small: usize,
     /// The even share of one cut in the assured bytes.
-    pub(super) of_a_cut: usize,
+    pub(super) per_cut: usize,
 }
 
 impl PinBudget {
     pub(super) fn of(scope: &SnapshotScope<'_>) -> Self {
         let budget = scope.cx.settings.tables_bytes_max;
-        Self { most: budget / 8 * 7, assured: budget / 2, small: budget / 8, of_a_cut: budget / 2 / CUTS_MAX }
+        Self { max: budget / 8 * 7, guaranteed: budget / 2, small: budget / 8, per_cut: budget / 2 / CUTS_MAX }
     }
 }
 

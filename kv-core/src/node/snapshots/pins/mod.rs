@@ -64,7 +64,7 @@ struct PinnedCut {
     /// The keys that may be read.
     keys: RangeSet,
     is_readable: bool,
-    made: Time,
+    created_at: Time,
     renewed: Time,
 }
 
@@ -99,7 +99,7 @@ impl Pins {
         let keys = demand.keys.clone();
         self.cuts.insert(
             cut,
-            PinnedCut { shards: BTreeMap::new(), users, keys, is_readable: false, made: now, renewed: now },
+            PinnedCut { shards: BTreeMap::new(), users, keys, is_readable: false, created_at: now, renewed: now },
         );
 
         let copied_bytes: usize = demand.states(scope.replicas).map(|(_, state)| state.footprint().copied_bytes).sum();
@@ -131,7 +131,7 @@ impl Pins {
         for PinnedShard { shard, pin, .. } in self.cuts.get(&cut).ok_or(CutRefusal::NoLeader)?.shards.values() {
             report.parts.push(SnapshotPart { shard: *shard, node, arc: pin.arc, index: pin.index });
             report.locks.extend(pin.locks());
-            report.listed.extend(&pin.listed);
+            report.listed.extend(&pin.commit_list);
         }
         if report.locks.len().max(report.listed.len()) > CUT_ITEMS_MAX {
             return Err(CutRefusal::TooManyLocks);

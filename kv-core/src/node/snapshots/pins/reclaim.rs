@@ -30,9 +30,9 @@ impl Pins {
     /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
     pub(crate) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         let shares = PinBudget::of(scope);
-        let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
-        let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.assured };
-        let spare_bytes = spare_bytes.min(shares.most).max(assured_bytes);
+        let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.memtable_bytes());
+        let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.guaranteed };
+        let spare_bytes = spare_bytes.min(shares.max).max(assured_bytes);
 
         self.narrow(scope);
         loop {
@@ -47,7 +47,7 @@ impl Pins {
             } else if self.kept.files > scope.cx.store.replaced_files_max() {
                 self.evict_largest(|cut, scope| replaced(cut.shards.values(), scope).files, Loss::Files, scope);
             } else {
-                return shares.most.min(self.kept.memory_bytes as usize);
+                return shares.max.min(self.kept.memory_bytes as usize);
             }
         }
     }

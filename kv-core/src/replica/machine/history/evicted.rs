@@ -18,7 +18,7 @@ type Head = [u8; HEAD_BYTES];
 #[derive(Debug, Default)]
 pub(super) struct EvictedChanges {
     /// Up to this revision any key may have changed.
-    unknown: Revision,
+    unknown_up_to: Revision,
     /// Ascending and disjoint.
     spans: Vec<Span>,
 }
@@ -32,8 +32,8 @@ struct Span {
 
 impl EvictedChanges {
     /// A summary that knows nothing of the changes up to a revision.
-    pub(super) fn up_to(unknown: Revision) -> Self {
-        Self { unknown, spans: Vec::new() }
+    pub(super) fn up_to(unknown_up_to: Revision) -> Self {
+        Self { unknown_up_to, spans: Vec::new() }
     }
 
     /// Notes a change. Places ascend.
@@ -59,7 +59,7 @@ impl EvictedChanges {
             })
         };
         let from = head(&range.from);
-        after < self.unknown
+        after < self.unknown_up_to
             || self.spans.iter().any(|span| span.place > after && span.last >= from && !is_behind(&span.first))
     }
 
@@ -103,25 +103,24 @@ mod tests {
     proptest! {
         #[test]
         fn no_change_is_missed(keys in proptest::collection::vec(key(), 0..120), from in key(), to in key(), after in 0..120_usize) {
-            let mut forgotten = EvictedChanges::default();
-            keys.iter().zip(1..).for_each(|(key, place)| forgotten.record(key, Revision(place)));
+            let mut evicted = EvictedChanges::default();
+            keys.iter().zip(1..).for_each(|(key, place)| evicted.record(key, Revision(place)));
             for range in [KeyRange::prefix(&from), KeyRange { from: from.clone().into(), to: Some(to.into()) }] {
                 let has_changed = keys.iter().skip(after).any(|key| range.contains(key));
-                prop_assert!(!has_changed || forgotten.may_have(&range, Revision(after as u64)));
+                prop_assert!(!has_changed || evicted.may_have(&range, Revision(after as u64)));
             }
-            prop_assert!(forgotten.spans.len() < SPANS_MAX);
+            prop_assert!(evicted.spans.len() < SPANS_MAX);
         }
     }
 
     #[test]
     fn a_quiet_prefix_stays_apart_from_its_busy_neighbours() {
-        let mut forgotten = EvictedChanges::up_to(Revision(5));
-        forgotten.record(b"config/a", Revision(6));
+        let mut evicted = EvictedChanges::up_to(Revision(5));
+        evicted.record(b"config/a", Revision(6));
         for place in 7..10_000 {
-            forgotten
-                .record(format!("{}/{place}", ["cache", "orders"][place as usize % 2]).as_bytes(), Revision(place));
+            evicted.record(format!("{}/{place}", ["cache", "orders"][place as usize % 2]).as_bytes(), Revision(place));
         }
-        let has = |prefix: &str, after| forgotten.may_have(&KeyRange::prefix(prefix.as_bytes()), Revision(after));
+        let has = |prefix: &str, after| evicted.may_have(&KeyRange::prefix(prefix.as_bytes()), Revision(after));
         assert_eq!([has("config/", 6), has("config/", 5), has("x", 5), has("x", 4)], [false, true, false, true]);
     }
 }

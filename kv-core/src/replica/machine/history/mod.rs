@@ -4,7 +4,7 @@
 //! entries of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when
 //! a watch needs it. So writes pay for it once an entry.
 //!
-//! Of the changes that it forgets, it keeps a [summary](forgotten). So a watch does not lose its place to changes of
+//! Of the changes that it forgets, it keeps a [summary](evicted). So a watch does not lose its place to changes of
 //! other keys.
 //!
 //! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
@@ -28,7 +28,7 @@ use crate::{
 
 /// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they
 /// are the ones that make a history short.
-const LONG_CHANGE_BYTES: u64 = 1_024;
+const LARGE_CHANGE_BYTES: u64 = 1_024;
 
 /// The recent changes of one replica.
 #[derive(Debug, Default)]
@@ -39,8 +39,8 @@ pub(crate) struct History {
     bytes: usize,
     /// The splits from the history's beginning on.
     splits: Vec<SplitChild>,
-    forgotten: EvictedChanges,
-    is_cut: bool,
+    evicted: EvictedChanges,
+    is_trimmed: bool,
 }
 
 /// The changes of one entry.
@@ -53,12 +53,12 @@ struct HistoryEntry {
     /// The changes; none if each command is one.
     events: Box<[Event]>,
     /// Bytes of keys and values that come from locks or were computed, and are not in the data.
-    beside: usize,
+    extra_bytes: usize,
 }
 
 impl HistoryEntry {
     fn bytes(&self) -> usize {
-        2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events) + self.beside
+        2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events) + self.extra_bytes
     }
 }
 
@@ -67,7 +67,7 @@ impl History {
     pub(super) fn new(state: &ShardState) -> Self {
         let since = state.revision();
         let splits = state.header().offshoots.clone();
-        Self { since, splits, forgotten: EvictedChanges::up_to(since), ..Self::default() }
+        Self { since, splits, evicted: EvictedChanges::up_to(since), ..Self::default() }
     }
 
     /// Records an entry that was applied to a state of the revision `before`.
@@ -116,10 +116,10 @@ impl History {
         if last > before && (is_one_each || !events.is_empty()) {
             // Most events share their bytes with the entry's data. Only computed ones and the writes of locks take more
             // memory.
-            let beside = computed_bytes
+            let extra_bytes = computed_bytes
                 + events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum::<usize>();
             let last = events.last().map_or(last, |event| event.place);
-            let kept = HistoryEntry { last, data: data.clone(), events: events.into(), beside };
+            let kept = HistoryEntry { last, data: data.clone(), events: events.into(), extra_bytes };
             debug_assert!(self.entries.back().is_none_or(|earlier| earlier.last < last), "the history ascends");
             self.bytes += kept.bytes();
             self.entries.push_back(kept);
@@ -138,7 +138,7 @@ impl History {
 
     /// Whether it has met its bound, so that new changes push old ones out.
     pub(crate) fn is_trimmed(&self) -> bool {
-        self.is_cut
+        self.is_trimmed
     }
 
     /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which
@@ -148,14 +148,14 @@ impl History {
             && let Some(oldest) = self.entries.pop_front()
         {
             self.bytes -= oldest.bytes();
-            self.is_cut = true;
+            self.is_trimmed = true;
 
             // Without a summary any key may have changed, and every watch from before this entry loses its place.
-            let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
-            if is_watched || is_long {
-                events_of(&oldest).iter().for_each(|event| self.forgotten.record(event.key.as_bytes(), event.place));
+            let is_large = oldest.bytes() as u64 >= LARGE_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
+            if is_watched || is_large {
+                events_of(&oldest).iter().for_each(|event| self.evicted.record(event.key.as_bytes(), event.place));
             } else {
-                self.forgotten = EvictedChanges::up_to(oldest.last);
+                self.evicted = EvictedChanges::up_to(oldest.last);
             }
             self.since = oldest.last;
         }
@@ -176,7 +176,7 @@ impl History {
     /// The kept changes of all keys above a revision, ascending; `None` if some of this range may be forgotten.
     pub(crate) fn after(&self, revision: Revision, range: &KeyRange) -> Option<impl Iterator<Item = Event> + use<'_>> {
         let entries = self.entries.range(self.entries.partition_point(|kept| kept.last <= revision)..);
-        let is_whole = revision >= self.since || !self.forgotten.may_have(range, revision);
+        let is_whole = revision >= self.since || !self.evicted.may_have(range, revision);
         is_whole.then(|| entries.flat_map(events_of).filter(move |event| event.place > revision))
     }
 }

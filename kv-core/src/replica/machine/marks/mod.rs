@@ -44,7 +44,7 @@ use crate::{
     turn::{
         Context, WriteClass,
         io::{MessageRefusal, Notice},
-        message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
+        message::{MarkReport, PeerMessage, REPORTED_MARKS_MAX},
         settings::Settings,
     },
 };
@@ -65,13 +65,13 @@ const MARK_INTERVAL_TICKS_MIN: u64 = 2;
 const DISPUTE_TICKS: u64 = 40;
 const DISPUTE_DOUBLINGS_MAX: u32 = 8;
 /// A replica that has not requested a state for so many microseconds may have got one. It sends one request a second.
-const ASKING_MICROS_MAX: u64 = 20_000_000;
+const STATE_REQUEST_AGE_MICROS_MAX: u64 = 20_000_000;
 /// Entries that are committed and not confirmed may take so many times the bytes that are kept for followers; past it
 /// the leader takes no writes.
-const UNCONFIRMED_TIMES_MAX: usize = 4;
+const UNCONFIRMED_FACTOR_MAX: usize = 4;
 
 /// A number that is at most so far behind the last one of the same sender belongs to an overtaken report.
-const OVERTAKEN_NUMBERS: u64 = 1 << 32;
+const STALE_REPORT_WINDOW: u64 = 1 << 32;
 
 /// A replica's part in the comparison: the digests that it knows, and the timers by which it requests marks and
 /// reports.
@@ -81,7 +81,7 @@ pub(crate) struct Marks {
     /// The last mark that this replica was too busy for.
     skipped: LogIndex,
     /// The newest checkpoint that is being noted on the disk as confirmed.
-    noting: Option<LogIndex>,
+    persisting: Option<LogIndex>,
     /// The newest mark at which digests contradict each other, while no majority confirms it or a newer one.
     disputed: Option<LogIndex>,
     /// Marks requested in this dispute.
@@ -91,11 +91,11 @@ pub(crate) struct Marks {
     /// Ticks since the last mark was applied.
     since_mark_ticks: u64,
     /// Ticks since this replica last reported to the others.
-    since_told_ticks: u64,
+    since_report_ticks: u64,
     /// Ticks since it last requested a mark from the leader.
-    since_asked_ticks: u64,
+    since_request_ticks: u64,
     /// Ticks until the leader grants another replica's request for a mark again.
-    until_heeding_ticks: u64,
+    request_cooldown_ticks: u64,
 
     /// The committed entries above the confirmed checkpoint have too many bytes.
     is_unconfirmed_full: bool,
@@ -129,9 +129,9 @@ impl Marks {
     /// Counts ticks in which nothing was to be done.
     pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.since_mark_ticks += ticks;
-        self.since_told_ticks += ticks;
-        self.since_asked_ticks += ticks;
-        self.until_heeding_ticks = self.until_heeding_ticks.saturating_sub(ticks);
+        self.since_report_ticks += ticks;
+        self.since_request_ticks += ticks;
+        self.request_cooldown_ticks = self.request_cooldown_ticks.saturating_sub(ticks);
     }
 
     /// Whether replicas hold different states, and no majority agrees on one.
@@ -152,7 +152,7 @@ impl Marks {
     /// Forgets the checkpoints of a state that is lost. The reports of others stay true.
     pub(super) fn lose_state(&mut self) {
         self.reports.own.clear();
-        self.noting = None;
+        self.persisting = None;
         self.disputed = None;
         self.outstanding_ticks = None;
     }
@@ -172,32 +172,33 @@ impl Marks {
     }
 
     /// Adds a durable checkpoint of this replica.
-    pub(super) fn add_checkpoint(&mut self, place: Boundary, digest: Digest, consensus: &Consensus) {
-        self.reports.own.push_back(OwnCheckpoint { place, digest });
+    pub(super) fn add_checkpoint(&mut self, boundary: Boundary, digest: Digest, consensus: &Consensus) {
+        self.reports.own.push_back(OwnCheckpoint { boundary, digest });
         // Reports are short. But a checkpoint that is confirmed, being noted or disputed must stay in them, since other
         // replicas may still need its digest for their verdicts.
-        self.reports.evict_oldest([consensus.confirmed_checkpoint(), self.noting, self.disputed]);
+        self.reports.evict_oldest([consensus.confirmed_checkpoint(), self.persisting, self.disputed]);
     }
 
     /// Notes the checkpoint that a load has found confirmed on the disk.
     pub(super) fn restore_confirmed(&mut self, confirmed: Option<LogIndex>) {
-        self.noting = confirmed;
+        self.persisting = confirmed;
     }
 
     /// The disk has noted a confirmation. Returns the checkpoint's place, if it is still held here.
     pub(super) fn finish_persisting(&mut self, index: LogIndex) -> Option<Boundary> {
-        self.noting = self.noting.filter(|noting| *noting > index);
-        self.reports.own_at(index).map(|own| own.place.clone())
+        self.persisting = self.persisting.filter(|noting| *noting > index);
+        self.reports.own_at(index).map(|own| own.boundary.clone())
     }
 
     /// Notes that another replica has requested a state.
     pub(super) fn record_state_request(&mut self, asker: ReplicaId, steady: Time) {
-        self.reports.asking.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last = steady;
+        self.reports.state_requests.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last =
+            steady;
     }
 
     /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
     pub(crate) fn request_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        if self.since_told_ticks >= RESEND_TICKS {
+        if self.since_report_ticks >= RESEND_TICKS {
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
     }
@@ -218,7 +219,8 @@ impl Marks {
     ) -> ReportOutcome {
         let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
         let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
-        let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= MARKS_TOLD_MAX) else {
+        let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= REPORTED_MARKS_MAX)
+        else {
             let reason = if consensus.replica_on(from).is_some() {
                 MessageRefusal::InvalidCheckpointReport
             } else {
@@ -230,15 +232,15 @@ impl Marks {
 
         // Report numbers count up from a random one at each start of a node. So a number far away is from another
         // start, and a number close behind is from a report that a newer one has overtaken.
-        let is_overtaken = |known: &Report| known.number.wrapping_sub(number) < OVERTAKEN_NUMBERS;
-        if self.reports.others.get(&sender).is_some_and(is_overtaken) {
+        let is_stale = |known: &Report| known.number.wrapping_sub(number) < STALE_REPORT_WINDOW;
+        if self.reports.others.get(&sender).is_some_and(is_stale) {
             return ReportOutcome::Ignored;
         }
 
         let newest = self.reports.newest();
         if !checkpoints.is_empty() {
             // A replica that reports a checkpoint has a state again, so its agreement is needed again.
-            self.reports.asking.remove(&sender);
+            self.reports.state_requests.remove(&sender);
         }
         let before = self.reports.others.insert(sender, Report { number, checkpoints, skipped });
         let reach = |report: &Report| (report.skipped, report.checkpoints.last().map(|mark| mark.index));
@@ -253,10 +255,10 @@ impl Marks {
         // A peer that floods the leader with requests gets few more marks than an honest one.
         let grants_mark = wants_mark
             && consensus.leads()
-            && self.until_heeding_ticks == 0
+            && self.request_cooldown_ticks == 0
             && (!is_disputed || self.expects_more_reports(consensus));
         if grants_mark {
-            self.until_heeding_ticks = RESEND_TICKS / 2;
+            self.request_cooldown_ticks = RESEND_TICKS / 2;
         }
 
         // A replica without checkpoints has nothing to tell. It reports by itself once it has loaded a state.
@@ -277,21 +279,21 @@ impl Marks {
         let known = consensus.confirmed_checkpoint();
         let mut confirmed = known;
         let mut split = None;
-        let is_news = |own: &&OwnCheckpoint| Some(own.place.index) > known;
+        let is_news = |own: &&OwnCheckpoint| Some(own.boundary.index) > known;
 
         // Newest first: agreement on a later state settles all earlier ones.
         for own in self.reports.own.iter().rev().take_while(is_news) {
             match self.reports.agreement(own, consensus.id(), configuration) {
                 Agreement::Undecided => {}
-                Agreement::Split => split = split.or(Some(own.place.index)),
+                Agreement::Split => split = split.or(Some(own.boundary.index)),
                 Agreement::Confirmed => {
-                    confirmed = Some(own.place.index);
+                    confirmed = Some(own.boundary.index);
                     break;
                 }
                 Agreement::Outvoted(majority) => {
                     point!(StateDivergedFromQuorum);
                     let shard = consensus.shard();
-                    let index = own.place.index;
+                    let index = own.boundary.index;
                     let own = own.digest;
                     let held_by = self.holders(index, consensus).into_iter().filter(|(_, digest)| *digest == majority);
                     let held_by = held_by.map(|(node, _)| node).collect();
@@ -314,8 +316,8 @@ impl Marks {
         );
 
         // The agreement counts only once it is on the disk. `confirmation_persisted` goes on from there.
-        if known.max(self.noting) < confirmed {
-            self.noting = confirmed;
+        if known.max(self.persisting) < confirmed {
+            self.persisting = confirmed;
             self.persist_confirmation(consensus, cx);
         }
         Ok(())
@@ -346,10 +348,10 @@ impl Marks {
 
     /// Has it noted on the disk that a checkpoint is confirmed.
     fn persist_confirmation(&self, consensus: &Consensus, cx: &mut Context<'_>) {
-        if let Some(own) = self.noting.and_then(|index| self.reports.own_at(index)) {
+        if let Some(own) = self.persisting.and_then(|index| self.reports.own_at(index)) {
             let shard = consensus.shard();
             let replica = consensus.id();
-            let index = own.place.index;
+            let index = own.boundary.index;
             let digest = own.digest;
             cx.start_job(CheckpointJob::Confirmed { shard, replica, index, digest });
         }
@@ -368,7 +370,7 @@ impl Marks {
     }
 
     fn report_to_all(&mut self, wants: ReportRequest, consensus: &Consensus, cx: &mut Context<'_>) {
-        self.since_told_ticks = 0;
+        self.since_report_ticks = 0;
         for to in consensus.other_nodes() {
             self.report_to(to, wants, consensus, cx);
         }
@@ -389,7 +391,7 @@ impl Marks {
     pub(super) fn is_quiescent(&self, consensus: &Consensus) -> bool {
         !self.is_unconfirmed_full
             && self.disputed.is_none()
-            && self.reports.asking.is_empty()
+            && self.reports.state_requests.is_empty()
             && self.outstanding_ticks.is_none()
             && !self.is_newest_unconfirmed(consensus)
     }
@@ -397,7 +399,9 @@ impl Marks {
     /// Each tick: reports again where no answer came, and says whether a further mark may end a dispute.
     pub(super) fn tick(&mut self, is_disputed: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         self.advance_ticks(1);
-        self.reports.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
+        self.reports
+            .state_requests
+            .retain(|_, asking| cx.steady.micros_since(asking.last) < STATE_REQUEST_AGE_MICROS_MAX);
 
         // A proposed mark can be lost, for example with the leadership. Without a timeout it would block all further
         // marks.
@@ -405,20 +409,20 @@ impl Marks {
         self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < MARK_TIMEOUT_TICKS);
 
         // Reports can be lost, so they are repeated until the newest checkpoint is confirmed.
-        if self.since_told_ticks >= RESEND_TICKS && self.is_newest_unconfirmed(consensus) {
+        if self.since_report_ticks >= RESEND_TICKS && self.is_newest_unconfirmed(consensus) {
             // The disk may have had no room to note the confirmation.
             self.persist_confirmation(consensus, cx);
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
 
-        let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.checkpoint_log_bytes_max();
+        let bytes_max = UNCONFIRMED_FACTOR_MAX * cx.settings.checkpoint_log_bytes_max();
         self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus.applicable_index(), consensus);
         self.is_full_for_bulk =
             has_unconfirmed_bytes(WriteClass::Bulk.bound(bytes_max), consensus.applicable_index(), consensus);
 
         // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
         let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
-        let has_paused = self.since_mark_ticks.min(self.since_asked_ticks) >= pause_ticks;
+        let has_paused = self.since_mark_ticks.min(self.since_request_ticks) >= pause_ticks;
         let wants_mark = is_disputed && has_paused && self.expects_more_reports(consensus);
         self.dispute_marks += u32::from(wants_mark);
         wants_mark
@@ -436,10 +440,10 @@ impl Marks {
     fn expects_more_reports(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest() else { return true };
         let answers = |voter: &ReplicaId| !consensus.leads() || consensus.is_recently_active(*voter);
-        let has_told =
+        let has_reported =
             |voter: &ReplicaId| self.reports.others.get(voter).is_some_and(|report| report.digest_at(newest).is_some());
         let mut others = consensus.configuration().all_voters().filter(|voter| *voter != consensus.id());
-        self.disputed > Some(newest) || others.any(|voter| answers(&voter) && !has_told(&voter))
+        self.disputed > Some(newest) || others.any(|voter| answers(&voter) && !has_reported(&voter))
     }
 
     /// True if this leader must propose a mark. A follower requests one from the leader.
@@ -458,9 +462,9 @@ impl Marks {
         }
 
         if let Some(leader) = consensus.leader()
-            && self.since_asked_ticks >= RESEND_TICKS
+            && self.since_request_ticks >= RESEND_TICKS
         {
-            self.since_asked_ticks = 0;
+            self.since_request_ticks = 0;
             self.report_to(leader, ReportRequest::Mark, consensus, cx);
         }
         false
@@ -484,7 +488,7 @@ impl Marks {
 
 /// Whether the unconfirmed entries, with so many bytes that will follow them, are below their bound for bulk writes.
 pub(super) fn has_budget_for_bulk(unproposed: usize, consensus: &Consensus, settings: &Settings) -> bool {
-    let bytes_max = WriteClass::Bulk.bound(UNCONFIRMED_TIMES_MAX * settings.checkpoint_log_bytes_max());
+    let bytes_max = WriteClass::Bulk.bound(UNCONFIRMED_FACTOR_MAX * settings.checkpoint_log_bytes_max());
     !has_unconfirmed_bytes(bytes_max.saturating_sub(unproposed), consensus.last_index(), consensus)
 }
 

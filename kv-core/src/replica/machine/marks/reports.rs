@@ -37,7 +37,7 @@ use crate::{
         types::{Digest, LogIndex, ReplicaId, Time},
     },
     storage::log::record::Boundary,
-    turn::message::{MARKS_TOLD_MAX, MarkDigest},
+    turn::message::{MarkDigest, REPORTED_MARKS_MAX},
 };
 
 /// A voter that requests a state for so many microseconds has none. One late request proves nothing.
@@ -46,17 +46,17 @@ const STATELESS_MICROS: u64 = 5_000_000;
 /// The digests of a shard's checkpoints, as far as one replica knows them.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// This replica's checkpoints, the newest last; at most [`MARKS_TOLD_MAX`].
+    /// This replica's checkpoints, the newest last; at most [`REPORTED_MARKS_MAX`].
     pub(super) own: VecDeque<OwnCheckpoint>,
     /// The last report of each other replica.
     pub(super) others: BTreeMap<ReplicaId, Report>,
     /// Replicas that have requested a state, and reported no checkpoint since.
-    pub(super) asking: BTreeMap<ReplicaId, StateRequestTimes>,
+    pub(super) state_requests: BTreeMap<ReplicaId, StateRequestTimes>,
 }
 
 #[derive(Debug)]
 pub(super) struct OwnCheckpoint {
-    pub(super) place: Boundary,
+    pub(super) boundary: Boundary,
     pub(super) digest: Digest,
 }
 
@@ -101,17 +101,17 @@ pub(super) enum Agreement {
 impl Reports {
     /// The index of this replica's newest checkpoint.
     pub(super) fn newest(&self) -> Option<LogIndex> {
-        self.own.back().map(|own| own.place.index)
+        self.own.back().map(|own| own.boundary.index)
     }
 
     /// This replica's checkpoint at an index.
     pub(super) fn own_at(&self, index: LogIndex) -> Option<&OwnCheckpoint> {
-        self.own.iter().find(|own| own.place.index == index)
+        self.own.iter().find(|own| own.boundary.index == index)
     }
 
     /// In a joint configuration a majority of each half of the voters is needed.
     pub(super) fn agreement(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
-        let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.place.index));
+        let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.boundary.index));
         let others: BTreeSet<Digest> = configuration
             .all_voters()
             .filter(|voter| *voter != me)
@@ -141,13 +141,13 @@ impl Reports {
 
     /// Whether a replica has requested a state for so long that it has none.
     fn has_no_state(&self, other: ReplicaId) -> bool {
-        self.asking.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
+        self.state_requests.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
     }
 
     /// Whether another replica has reported another digest for the newest checkpoint that both hold.
     pub(super) fn is_contradicted_by(&self, other: ReplicaId) -> bool {
         let Some(report) = self.others.get(&other) else { return false };
-        self.own.iter().rev().find_map(|own| Some(report.digest_at(own.place.index)? != own.digest)) == Some(true)
+        self.own.iter().rev().find_map(|own| Some(report.digest_at(own.boundary.index)? != own.digest)) == Some(true)
     }
 
     /// The voters that are known to hold a checkpoint at an index, with its digest.
@@ -184,15 +184,15 @@ impl Reports {
 
     /// Keeps the newest checkpoints, and those at the indexes `kept`.
     pub(super) fn evict_oldest(&mut self, kept: [Option<LogIndex>; 3]) {
-        while self.own.len() > MARKS_TOLD_MAX {
-            let oldest = self.own.iter().position(|own| !kept.contains(&Some(own.place.index)));
+        while self.own.len() > REPORTED_MARKS_MAX {
+            let oldest = self.own.iter().position(|own| !kept.contains(&Some(own.boundary.index)));
             self.own.remove(oldest.unwrap_or(0));
         }
     }
 
     /// The digests to report to other replicas.
     pub(super) fn own_digests(&self) -> Vec<MarkDigest> {
-        debug_assert!(self.own.len() <= MARKS_TOLD_MAX, "other replicas refuse a longer report");
-        self.own.iter().map(|own| MarkDigest { index: own.place.index, digest: own.digest }).collect()
+        debug_assert!(self.own.len() <= REPORTED_MARKS_MAX, "other replicas refuse a longer report");
+        self.own.iter().map(|own| MarkDigest { index: own.boundary.index, digest: own.digest }).collect()
     }
 }

@@ -32,7 +32,7 @@ use crate::{
 
 /// Commands that wait for a shard past which a node queues none of its own; it retries later. While a leader reaches no
 /// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
-pub const OWN_COMMANDS_MAX: usize = 16;
+pub const INTERNAL_COMMANDS_MAX: usize = 16;
 
 impl Requests {
     /// Takes a request; answers it now, or later, exactly once.
@@ -67,7 +67,7 @@ impl Requests {
             epoch,
             consistency,
             deadline,
-            asked: false,
+            is_probe_sent: false,
             is_confirmed: false,
             misses: 0,
         };
@@ -251,7 +251,7 @@ impl Requests {
         let waiting =
             if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.maintenance_count() };
         let is_too_much =
-            if command == Command::Mark { self.proposals.has_mark() } else { waiting >= OWN_COMMANDS_MAX };
+            if command == Command::Mark { self.proposals.has_mark() } else { waiting >= INTERNAL_COMMANDS_MAX };
         if is_too_much {
             return false;
         }

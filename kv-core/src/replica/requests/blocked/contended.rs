@@ -14,7 +14,7 @@ use crate::model::types::{Key, Time};
 const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
 /// Collisions that are further apart do not add up. A lone writer pauses for up to 250 ms, and its next attempt may
 /// collide in another shard.
-const FORGET_MICROS: u64 = 500_000;
+const CONFLICT_WINDOW_MICROS: u64 = 500_000;
 /// Writers have a key for so long. One that writes in two shards spends nearly half of it in pauses until it has both
 /// keys. It must not exceed `CLOSED_MICROS_MAX` of the coordinator, or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
@@ -35,27 +35,29 @@ struct Contention {
 impl ContendedKeys {
     /// A reader has held up a writer of this key.
     pub(super) fn record_blocked_writer(&mut self, key: &Key, steady: Time) {
-        match self.0.get_mut(key).filter(|contest| contest.until > steady) {
-            Some(contest) if !contest.is_reserved && steady.micros_since(contest.since) >= WRITER_WAIT_MICROS_MAX => {
-                contest.is_reserved = true;
-                contest.until = steady.plus_micros(RESERVED_MICROS);
+        match self.0.get_mut(key).filter(|contention| contention.until > steady) {
+            Some(contention)
+                if !contention.is_reserved && steady.micros_since(contention.since) >= WRITER_WAIT_MICROS_MAX =>
+            {
+                contention.is_reserved = true;
+                contention.until = steady.plus_micros(RESERVED_MICROS);
             }
             Some(_) => {}
             None => {
                 // Ended contests are removed only here, where a new one needs room.
-                self.0.retain(|_, contest| contest.until > steady);
-                let contest =
-                    Contention { is_reserved: false, since: steady, until: steady.plus_micros(FORGET_MICROS) };
+                self.0.retain(|_, contention| contention.until > steady);
+                let contention =
+                    Contention { is_reserved: false, since: steady, until: steady.plus_micros(CONFLICT_WINDOW_MICROS) };
                 // The copy does not keep the whole entry of the log in memory.
                 let copy = Key::new(key.as_bytes().to_vec()).ok().filter(|_| self.0.len() < KEYS_MAX);
-                self.0.extend(copy.map(|key| (key, contest)));
+                self.0.extend(copy.map(|key| (key, contention)));
             }
         }
     }
 
     /// The microseconds for which writers still have a key.
     pub(super) fn reserved_micros(&self, key: &Key, steady: Time) -> Option<u64> {
-        let contest = self.0.get(key).filter(|contest| contest.is_reserved && contest.until > steady);
-        contest.map(|contest| contest.until.micros_since(steady))
+        let contention = self.0.get(key).filter(|contention| contention.is_reserved && contention.until > steady);
+        contention.map(|contention| contention.until.micros_since(steady))
     }
 }

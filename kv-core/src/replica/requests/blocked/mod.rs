@@ -6,7 +6,7 @@
 //!
 //! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then
 //! the leader gives that key to no other transaction. Nor does it give one that is [`overdue`]. Transactions that
-//! only read give way to writers on [`contested`] keys.
+//! only read give way to writers on [`contended`] keys.
 //!
 //! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
 
@@ -55,7 +55,7 @@ pub(super) struct BlockedRequests {
     /// Bytes of the writes.
     bytes: usize,
     pub(super) overdue: OverdueKeys,
-    contested: ContendedKeys,
+    contended: ContendedKeys,
 }
 
 /// The requests that wait for one lock.
@@ -159,8 +159,8 @@ impl BlockedRequests {
     /// expiry that has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
-            let of_partition = partition_head(key).and_then(|head| self.contested.reserved_micros(&head, steady));
-            Some((self.contested.reserved_micros(key, steady).max(of_partition)?, key.clone()))
+            let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
+            Some((self.contended.reserved_micros(key, steady).max(of_partition)?, key.clone()))
         };
 
         // Readers leave a reserved key to the writers. The answer names the longest reservation, so that one pause of
@@ -182,9 +182,9 @@ impl BlockedRequests {
 
             // Only commands that read wait for this key. They keep a writer out as well, but that counts towards a
             // reservation of the key for writers.
-            let is_read = !waiting.is_empty() && self.contested.reserved_micros(key, steady).is_none();
+            let is_read = !waiting.is_empty() && self.contended.reserved_micros(key, steady).is_none();
             if is_read && !prepare.is_read_only {
-                self.contested.record_blocked_writer(key, steady);
+                self.contended.record_blocked_writer(key, steady);
             }
             is_read
         };
@@ -199,7 +199,7 @@ impl BlockedRequests {
         state: &ShardState,
         steady: Time,
     ) {
-        let is_held_up = match outcome {
+        let is_blocked = match outcome {
             CommandOutcome::Stepped(stepped) => matches!(
                 stepped.answer,
                 StepAnswer::NotGranted(AbortReason::Aborted)
@@ -207,7 +207,7 @@ impl BlockedRequests {
             ),
             outcome => *outcome == CommandOutcome::Locked,
         };
-        if !is_held_up || !writes(command) {
+        if !is_blocked || !writes(command) {
             return;
         }
         let (key, transaction) = match command {
@@ -220,14 +220,14 @@ impl BlockedRequests {
 
         // A lock that keeps its key unchanged belongs to a transaction that only reads that key.
         for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
-            self.contested.record_blocked_writer(key, steady);
+            self.contended.record_blocked_writer(key, steady);
         }
 
         // A command on a topic waits for any lock in its partition. The head stands for all those keys.
         if let Some(command) = command.topic_command()
             && state.lock_in(&command.partition).is_some_and(|lock| lock.intent == Intent::Keep)
         {
-            self.contested.record_blocked_writer(command.partition.head(), steady);
+            self.contended.record_blocked_writer(command.partition.head(), steady);
         }
     }
 

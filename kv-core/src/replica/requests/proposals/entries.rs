@@ -78,9 +78,9 @@ impl Proposals {
         machine: &Machine,
         cx: &mut Context<'_>,
     ) -> Option<LogIndex> {
-        let owes_generation = self.generation != OwnGeneration::Applied;
+        let needs_generation = self.generation != OwnGeneration::Applied;
         if consensus.is_transferring_leadership()
-            || (owes_generation && !self.propose_generation(consensus, machine, cx))
+            || (needs_generation && !self.propose_generation(consensus, machine, cx))
         {
             return None;
         }

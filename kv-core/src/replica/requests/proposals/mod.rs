@@ -84,7 +84,7 @@ struct EntryTotals {
     sessions: usize,
     splits: usize,
     prepares: usize,
-    upkeep: usize,
+    maintenance: usize,
     marks: usize,
     expiries: usize,
     /// Of the writes in it that were acknowledged early.
@@ -128,7 +128,7 @@ pub(super) struct Proposals {
     /// The same for steps that lock keys, and for notes: a write behind one may find its key locked, or its shard closed.
     prepares: usize,
     /// Commands of [`is_maintenance`] that are not applied yet.
-    upkeep: usize,
+    maintenance: usize,
     marks: usize,
     expiries: usize,
     /// Unapplied sequences and the highest floor of each session.
@@ -163,7 +163,7 @@ impl Proposals {
 
     /// How many commands of [`is_maintenance`] wait.
     pub(super) fn maintenance_count(&self) -> usize {
-        self.upkeep + self.queued.iter().filter(|queued| is_maintenance(&queued.command)).count()
+        self.maintenance + self.queued.iter().filter(|queued| is_maintenance(&queued.command)).count()
     }
 
     /// Whether a mark waits. Another one would do the same.
@@ -248,7 +248,7 @@ impl Proposals {
                 (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
                 (matches!(command, Command::Split(_)), &mut self.splits, &mut share.splits),
                 (may_block_writes(command), &mut self.prepares, &mut share.prepares),
-                (is_maintenance(command), &mut self.upkeep, &mut share.upkeep),
+                (is_maintenance(command), &mut self.maintenance, &mut share.maintenance),
                 (matches!(command, Command::Mark), &mut self.marks, &mut share.marks),
                 (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
             ];
@@ -304,7 +304,7 @@ impl Proposals {
         self.sessions -= share.sessions;
         self.splits -= share.splits;
         self.prepares -= share.prepares;
-        self.upkeep -= share.upkeep;
+        self.maintenance -= share.maintenance;
         self.marks -= share.marks;
         self.expiries -= share.expiries;
 
@@ -343,12 +343,12 @@ impl Proposals {
             sessions,
             splits,
             prepares,
-            upkeep,
+            maintenance,
             marks,
             expiries,
             ..
         } = *self;
-        [early_commands, early_bytes, session_bytes, sessions, splits, prepares, upkeep, marks, expiries] == [0; 9]
+        [early_commands, early_bytes, session_bytes, sessions, splits, prepares, maintenance, marks, expiries] == [0; 9]
             && self.count == self.queued.len()
             && self.early.is_empty()
             && self.open.is_empty()

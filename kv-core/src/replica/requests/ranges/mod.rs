@@ -46,7 +46,7 @@ use crate::{
 /// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
 const STARVED_TICKS: u64 = 2;
 /// An answer ends when it has looked at so many changes.
-const CHANGES_LOOKED_AT_MAX: usize = 16_384;
+const CHANGES_SCANNED_MAX: usize = 16_384;
 /// Most entries that one answer lists. A watch has answers of several shards under way.
 const LISTED_ENTRIES_MAX: usize = 256;
 /// Most bytes of these entries.
@@ -380,13 +380,13 @@ fn add_changes(
     let end = told.revision;
     let mut bytes = 0;
     let mut cost = RECORD_COST_BYTES;
-    for (looked_at, mut event) in events.take_while(|event| event.place <= end).enumerate() {
+    for (scanned, mut event) in events.take_while(|event| event.place <= end).enumerate() {
         let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));
         if request.keys_only {
             event.value = Value::default();
         }
         let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
-        if (is_told && is_full) || looked_at >= CHANGES_LOOKED_AT_MAX {
+        if (is_told && is_full) || scanned >= CHANGES_SCANNED_MAX {
             // The answer ends just before this change, so that the next request begins with it.
             told.revision = Revision(event.place.0 - 1);
             break;

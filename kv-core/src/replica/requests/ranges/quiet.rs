@@ -173,7 +173,7 @@ mod tests {
             epoch: None,
             consistency: Consistency::Stale,
             deadline: Time(2 * ticks_max),
-            asked: false,
+            is_probe_sent: false,
             is_confirmed: false,
             misses: 0,
         };

@@ -43,7 +43,7 @@ pub(super) struct Read {
     pub(super) consistency: Consistency,
     pub(super) deadline: Time,
     /// A probe was sent for it.
-    pub(super) asked: bool,
+    pub(super) is_probe_sent: bool,
     /// That probe, or a later one, has proven the state.
     pub(super) is_confirmed: bool,
     /// How often its lookup has missed.
@@ -176,7 +176,7 @@ impl Reads {
     /// lost. Reads for which all answers came too late wait for newer ones.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
         let again = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
-            asked: false,
+            is_probe_sent: false,
             is_confirmed: false,
             ..read
         });

@@ -31,8 +31,8 @@ pub(in crate::replica::requests) struct FollowerReads {
 struct Probe {
     number: u64,
     /// The leader that got it.
-    of: NodeId,
-    asked_at: Time,
+    sent_to: NodeId,
+    sent_at: Time,
     ticks: u64,
     index: Option<LogIndex>,
     /// That node knows no index: it does not lead any more, or too many wait there. The probe is resent at
@@ -49,8 +49,8 @@ impl FollowerReads {
             point!(ProbeWaitedForApply);
             return None;
         }
-        self.waiting.iter_mut().for_each(|read| read.is_confirmed |= read.asked);
-        self.probe.take().map(|probe| probe.asked_at)
+        self.waiting.iter_mut().for_each(|read| read.is_confirmed |= read.is_probe_sent);
+        self.probe.take().map(|probe| probe.sent_at)
     }
 
     pub(super) fn is_probing(&self) -> bool {
@@ -60,7 +60,7 @@ impl FollowerReads {
     /// Forgets the probe under way: its answer would be that of an earlier leader, or of an earlier clock.
     pub(super) fn cancel_probe(&mut self) {
         self.probe = None;
-        self.waiting.iter_mut().for_each(|read| read.asked = false);
+        self.waiting.iter_mut().for_each(|read| read.is_probe_sent = false);
     }
 
     /// Each tick: gives up a probe that was refused, or whose answer is lost.
@@ -84,9 +84,10 @@ impl FollowerReads {
     ) {
         debug_assert!(self.probe.is_none(), "a follower has one probe under way");
         let Some(leader) = consensus.leader() else { return };
-        self.waiting.iter_mut().for_each(|read| read.asked = true);
+        self.waiting.iter_mut().for_each(|read| read.is_probe_sent = true);
         let number = cx.unique.next_number();
-        self.probe = Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, is_rejected: false });
+        self.probe =
+            Some(Probe { number, sent_to: leader, sent_at: cx.now, ticks: 0, index: None, is_rejected: false });
         cx.send(leader, PeerMessage::ReadProbe { shard: consensus.shard(), probe: number, is_watched });
     }
 
@@ -106,7 +107,7 @@ impl FollowerReads {
             point!(ProbeAnsweredLate);
             return;
         };
-        if probe.of != from {
+        if probe.sent_to != from {
             return cx.refuse_message(from, shard, MessageRefusal::ProbeAnsweredByOther);
         }
         match index {

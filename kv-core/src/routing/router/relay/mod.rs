@@ -46,7 +46,7 @@ pub struct Relay {
     own: NodeId,
     deadline: Time,
     kind: OperationKind,
-    is_here_only: bool,
+    is_local_only: bool,
     asked_own: bool,
     asked_at: Time,
     first_failure: Option<Time>,
@@ -60,14 +60,14 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// A call that has reached the node `own`. With `is_here_only`, no other node is asked.
+    /// A call that has reached the node `own`. With `is_local_only`, no other node is asked.
     #[must_use]
-    pub fn new(own: NodeId, deadline: Time, kind: OperationKind, is_here_only: bool) -> Self {
+    pub fn new(own: NodeId, deadline: Time, kind: OperationKind, is_local_only: bool) -> Self {
         Self {
             own,
             deadline,
             kind,
-            is_here_only,
+            is_local_only,
             asked_own: false,
             asked_at: Time(0),
             first_failure: None,
@@ -105,7 +105,7 @@ impl Relay {
     }
 
     fn node(&self, row: &ShardRow, now: Time) -> NodeId {
-        if self.is_here_only {
+        if self.is_local_only {
             return self.own;
         }
         if let Some(hint) = self.hint {
@@ -144,7 +144,7 @@ impl Relay {
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
         let is_harmless = !(self.unknown && self.kind == OperationKind::Write);
         let is_in_time = now.plus_micros(pause) < self.deadline;
-        if self.is_here_only || !elsewhere || !is_harmless || !is_in_time {
+        if self.is_local_only || !elsewhere || !is_harmless || !is_in_time {
             return Retry::No;
         }
 

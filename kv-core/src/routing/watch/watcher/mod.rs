@@ -86,9 +86,9 @@ pub struct Watcher {
     retries: Vec<RetryState>,
     last_id: u64,
     is_started: bool,
-    told_at: Time,
+    notified_at: Time,
     /// Whether the caller should get the token although no key has changed.
-    owes_progress: bool,
+    is_progress_pending: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -100,9 +100,9 @@ struct RetryState {
     /// Nodes that were asked in vain in this round.
     tried: BTreeSet<NodeId>,
     /// Nodes that lack the history.
-    lacking: BTreeSet<NodeId>,
+    missing_history: BTreeSet<NodeId>,
     /// The time and the round in which the first of them said so.
-    lacking_since: Option<(Time, u32)>,
+    missing_history_since: Option<(Time, u32)>,
     rounds: u32,
     failing_since: Option<Time>,
     answered_at: Option<Time>,
@@ -144,8 +144,8 @@ impl Watcher {
             retries,
             last_id: 0,
             is_started: false,
-            told_at: Time(0),
-            owes_progress: false,
+            notified_at: Time(0),
+            is_progress_pending: false,
         })
     }
 
@@ -179,8 +179,10 @@ impl Watcher {
             let Place { arc, after, generation, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
-            let is_patient =
-                after.is_some() && unlisted.is_none() && retries.failing_since.is_none() && retries.lacking.is_empty();
+            let is_patient = after.is_some()
+                && unlisted.is_none()
+                && retries.failing_since.is_none()
+                && retries.missing_history.is_empty();
             let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
 
             let request = ChangesRequest {
@@ -204,12 +206,12 @@ impl Watcher {
     /// The token, if it is news by itself. Call it when all answers that have come are taken, so that they share one.
     #[must_use]
     pub fn progress(&mut self) -> Vec<(News, WatchToken)> {
-        let is_owed = std::mem::take(&mut self.owes_progress) && self.is_started;
+        let is_owed = std::mem::take(&mut self.is_progress_pending) && self.is_started;
         is_owed.then(|| (News::Events(Vec::new()), self.token.clone())).into_iter().collect()
     }
 
     fn is_progress_due(&self, now: Time) -> bool {
-        now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2
+        now < self.notified_at || now.micros_since(self.notified_at) >= PROGRESS_MICROS / 2
     }
 
     /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::next_calls`].
@@ -250,7 +252,7 @@ impl Watcher {
                 let after = self.token.places[at].after;
                 // A replica answers early without changes if its history is about to leave the place behind.
                 let is_early = retries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
-                self.owes_progress |= is_early && after.is_some_and(|after| after < changes.revision);
+                self.is_progress_pending |= is_early && after.is_some_and(|after| after < changes.revision);
                 let is_referred = changes.shard != shard;
 
                 // Only the leader answers a request without a revision. The watch does not stay with it, since any
@@ -264,8 +266,8 @@ impl Watcher {
                 return self.take(at, changes, now);
             }
             Ok(None) => {
-                retries.lacking.insert(node);
-                retries.lacking_since.get_or_insert((now, retries.rounds));
+                retries.missing_history.insert(node);
+                retries.missing_history_since.get_or_insert((now, retries.rounds));
                 retries.node = None;
             }
             Err(error) => retries.failed(node, error, now)?,
@@ -274,15 +276,15 @@ impl Watcher {
 
         // One replica's word is not enough to give the history up: another may remember more. While the watch waits for
         // the others, it reports progress so that its caller does not take it for broken.
-        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| retries.lacking.contains(&place.node));
-        let waiting_since = retries.lacking_since.filter(|_| !retries.lacking.is_empty());
+        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| retries.missing_history.contains(&place.node));
+        let waiting_since = retries.missing_history_since.filter(|_| !retries.missing_history.is_empty());
         let has_waited = waiting_since.is_some_and(|(since, round)| {
             now.micros_since(since) >= HISTORY_LOST_TIMEOUT_MICROS && retries.rounds > round
         });
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
             if waiting_since.is_some() && self.is_progress_due(now) {
-                self.owes_progress = true;
-                self.told_at = now;
+                self.is_progress_pending = true;
+                self.notified_at = now;
             }
             return Ok(Vec::new());
         }
@@ -332,8 +334,8 @@ impl Watcher {
         let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
             tell(changes, &self.token);
-            self.told_at = now;
-            self.owes_progress = false;
+            self.notified_at = now;
+            self.is_progress_pending = false;
         }
 
         let has_listed = !listed.is_empty() || unlisted != place.unlisted;
@@ -386,8 +388,11 @@ impl RetryState {
             return Err(error);
         }
         // A replica that says that it lacks the history does serve, and the wait for the others has an end of its own.
-        self.lacking.remove(&node);
-        if now.micros_since(since) >= FAILING_MICROS_MAX && self.rounds >= FAILING_ROUNDS && self.lacking.is_empty() {
+        self.missing_history.remove(&node);
+        if now.micros_since(since) >= FAILING_MICROS_MAX
+            && self.rounds >= FAILING_ROUNDS
+            && self.missing_history.is_empty()
+        {
             let message = format!("a shard has not served the watch for 10 seconds; last: {}", error.message());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }

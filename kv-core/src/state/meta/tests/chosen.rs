@@ -82,8 +82,8 @@ impl Fixture {
     #[track_caller]
     fn assert_chosen(&self, shards: &[ShardId]) {
         let expected: BTreeSet<ShardId> = shards.iter().copied().collect();
-        assert_eq!(self.state.chosen, expected, "in memory");
-        assert_eq!(self.loaded().chosen, expected, "in the records");
+        assert_eq!(self.state.chosen_leaders, expected, "in memory");
+        assert_eq!(self.loaded().chosen_leaders, expected, "in the records");
     }
 }
 

@@ -46,7 +46,7 @@ const CONCURRENT_SHARDS_MAX: usize = 64;
 /// Pause before an overloaded node is asked again, if it names none.
 const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
-const AHEAD_DIVISOR: usize = 32;
+const READ_AHEAD_DIVISOR: usize = 32;
 /// A scan renews its snapshot so often.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan is stalled once no page of it was taken for so long.
@@ -79,7 +79,7 @@ pub(super) struct ScanDriver {
 
 struct OpenScan {
     scans: Arc<ScanDriver>,
-    is_here_only: bool,
+    is_local_only: bool,
     reader: RangeReader,
     merge: ScanMerger,
     state: ScanSource,
@@ -89,7 +89,7 @@ struct OpenScan {
     progress: Arc<Notify>,
     /// The entries in `merge`.
     unread: UnreadCharge,
-    line: Option<PendingLine>,
+    audit_line: Option<PendingLine>,
     /// It is kept between pages, while the connection sends them.
     turn: Option<Turn>,
     _snapshot_permit: Option<QueuePermit>,
@@ -113,7 +113,8 @@ pub(super) async fn open(
     let limit = request.limit;
     let (scan, consistency) = scan_from_wire(request)?;
     let map = shared.view.known_map()?;
-    let (reader, revoked, mut line) = RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
+    let (reader, revoked, mut audit_line) =
+        RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
 
     let is_own = matches!(consistency, ScanConsistency::NewSnapshot);
     // A burst would exceed the user's limit of snapshots. If the queue stalls, the scan continues without a permit.
@@ -122,7 +123,8 @@ pub(super) async fn open(
         None => None,
     };
     let state = ScanSource::open(gateway, reader.user, timeout, consistency, &scan.range).await;
-    let state = state.inspect_err(|error| line.take().into_iter().for_each(|line| line.end(Some(error))))?;
+    let state =
+        state.inspect_err(|error| audit_line.take().into_iter().for_each(|audit_line| audit_line.end(Some(error))))?;
     let snapshot = match &state {
         ScanSource::Current(_) => None,
         ScanSource::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
@@ -137,10 +139,10 @@ pub(super) async fn open(
         );
     }
 
-    let ahead_bytes = shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
+    let ahead_bytes = shared.clients.memory.bytes_max() / READ_AHEAD_DIVISOR;
     let scan = OpenScan {
         scans: Arc::clone(&gateway.scans),
-        is_here_only: gateway.is_here_only,
+        is_local_only: gateway.is_local_only,
         merge: ScanMerger::new(scan, limit, map.map()).with_prefetch_bytes(ahead_bytes),
         unread: UnreadCharge::new(reader.caller.connection(), 0),
         renewal,
@@ -149,7 +151,7 @@ pub(super) async fn open(
         _snapshot_permit: snapshot_permit,
         reader,
         state,
-        line,
+        audit_line,
     };
     Ok(ScanPages { pages: reader::items(scan, revoked), snapshot })
 }
@@ -210,7 +212,7 @@ impl Source for OpenScan {
     }
 
     fn end(&mut self, error: Option<&Error>) {
-        if let Some(line) = self.line.take() {
+        if let Some(line) = self.audit_line.take() {
             line.end(error);
         }
     }
@@ -229,7 +231,7 @@ impl OpenScan {
             _ => None,
         };
 
-        let place = connection.map(|connection| Arc::clone(&connection.scan_place));
+        let place = connection.map(|connection| Arc::clone(&connection.scan_slot));
         self.turn = Some(self.scans.turns.next(place.unwrap_or_default()).await);
         Ok(())
     }
@@ -243,7 +245,7 @@ impl OpenScan {
             for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
                 let page = fetch_page(
                     Arc::clone(&self.scans),
-                    self.is_here_only,
+                    self.is_local_only,
                     self.reader.user,
                     request,
                     self.state.clone(),

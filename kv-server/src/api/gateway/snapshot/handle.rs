@@ -166,7 +166,7 @@ async fn open_at_leader(
     let shared = &route.gateway.shared;
     let leader = shared.view.leaders.leader_of(row_of(&*shared.view.known_map()?, position)?.shard);
     let relay_toward = |node| {
-        Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_here_only)
+        Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_local_only)
             .with_leader_hint(node)
     };
     let mut relay = relay_toward(leader);
@@ -202,8 +202,9 @@ async fn open_at_leader(
                 sleep(Duration::from_micros(capacity_wait_micros)).await;
             }
             Retry::No => {
-                let says_less = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::NotLeader | ErrorKind::NoQuorum);
-                return Err(relay.give_up(reason.filter(|_| says_less).unwrap_or(error)));
+                let is_less_informative =
+                    matches!(error.kind(), ErrorKind::Timeout | ErrorKind::NotLeader | ErrorKind::NoQuorum);
+                return Err(relay.give_up(reason.filter(|_| is_less_informative).unwrap_or(error)));
             }
         }
     }

@@ -57,7 +57,7 @@ impl SnapshotRoute {
         if shared.view.known_map()?.node(node).is_none() {
             return Ok(SnapshotReply::State(SnapshotAnswer::Lost(Loss::Unknown)));
         }
-        if is_remote && self.gateway.is_here_only {
+        if is_remote && self.gateway.is_local_only {
             let message = format!("the snapshot needs node {node}; leave kv-here-only out");
             return Err(Error::not_applied(ErrorKind::NotLeader, message));
         }

@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// So many bytes of a token count as one followed shard. A caller can make a token with a key for each arc.
-const FOLLOWED_BYTES: usize = 1024;
+const TOKEN_BYTES_PER_SHARD: usize = 1024;
 
 type NewsBatch = Vec<(News, WatchToken)>;
 
@@ -52,7 +52,7 @@ pub(super) struct WatchDriver {
     shared: Arc<Shared>,
     polls: Lanes,
     outbox: Outbox,
-    starts: StartLimiter,
+    start_limiter: StartLimiter,
 }
 
 struct OpenWatch {
@@ -65,12 +65,12 @@ struct OpenWatch {
     mailbox: Arc<Mailbox>,
     /// News that the reader has not taken, and the account of the answer that has brought them.
     news: std::vec::IntoIter<(News, WatchToken)>,
-    kept: Option<BacklogCharge>,
+    memory_charge: Option<BacklogCharge>,
     /// Polls whose answers found no room.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
     polls_to_retry: Vec<Box<Poll>>,
     /// The time of the request, until it has its first response.
-    since: Option<Instant>,
+    requested_at: Option<Instant>,
 }
 
 enum Stage {
@@ -81,8 +81,8 @@ enum Stage {
 
 impl WatchDriver {
     pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
-        let (polls, outbox, starts) = Default::default();
-        Arc::new(Self { shared: Arc::clone(shared), polls, outbox, starts })
+        let (polls, outbox, start_limiter) = Default::default();
+        Arc::new(Self { shared: Arc::clone(shared), polls, outbox, start_limiter })
     }
 
     /// Opens a watch.
@@ -105,7 +105,7 @@ impl WatchDriver {
         // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
         let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
         let arcs = range.arcs(map.map());
-        let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
+        let followed = arcs.len().max(in_token).max(token_bytes / TOKEN_BYTES_PER_SHARD);
         let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
             .and_then(|watcher| Ok((watcher, shared.clients.watches.slot(followed)?)));
         // A watch may stay open for days, so its audit line does not wait for its end.
@@ -131,7 +131,7 @@ impl WatchDriver {
                 let result = tokio::select! {
                     biased;
                     () = sender.closed() => return,
-                    result = driver.starts.run_limited(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
+                    result = driver.start_limiter.run_limited(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
                 };
                 // The watch may have ended.
                 let _gone = sender.send(result.map(|news| (watcher, news)));
@@ -147,9 +147,9 @@ impl WatchDriver {
             stage,
             mailbox,
             news,
-            kept: None,
+            memory_charge: None,
             polls_to_retry: Vec::new(),
-            since: Some(Instant::now()),
+            requested_at: Some(Instant::now()),
         };
         Ok(reader::items(watch, revoked))
     }
@@ -319,12 +319,12 @@ impl OpenWatch {
             }
 
             self.news = Default::default();
-            self.kept = None;
+            self.memory_charge = None;
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(MailboxItem::Answer(id, result, kept)) => {
                     self.news = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
-                    self.kept = Some(kept);
+                    self.memory_charge = Some(kept);
                 }
                 Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(poll),
                 None => match watcher.progress() {
@@ -337,7 +337,7 @@ impl OpenWatch {
 
     /// Counts the request as answered, once.
     fn record_response(&mut self, error: Option<&Error>) {
-        if let Some(since) = self.since.take() {
+        if let Some(since) = self.requested_at.take() {
             self.driver.shared.metrics.requests.record_response(Method::Watch, since.elapsed(), error);
         }
     }

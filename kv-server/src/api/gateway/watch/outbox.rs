@@ -4,7 +4,7 @@
 //! of both nodes, and each retry would add to the load. So only a window of polls leaves for one replica at a time. The others wait
 //! here in order, without a task, and their deadlines have not begun. The limit of followed shards bounds their number.
 //!
-//! Invariant: a poll gives up its place in the window whether or not its watch is read, and after [`PLACE_KEPT_MAX`] at the
+//! Invariant: a poll gives up its place in the window whether or not its watch is read, and after [`SLOT_HOLD_MAX`] at the
 //! latest. A replica that is silent delays no poll for another one.
 
 use std::{
@@ -19,11 +19,11 @@ use tokio::{task::yield_now, time::sleep};
 use crate::{net::replies::mailbox::Poll, support::locks::lock};
 
 /// The windows of all shards have about so many places together.
-const PLACES: usize = 768;
+const SLOTS_TOTAL: usize = 768;
 /// Least and most places of one window.
-const WINDOW: (usize, usize) = (4, 64);
+const WINDOW_SIZE_BOUNDS: (usize, usize) = (4, 64);
 /// A poll without an answer gives up its place after so long. It may wait for a lock, which other polls do not need.
-const PLACE_KEPT_MAX: Duration = Duration::from_millis(250);
+const SLOT_HOLD_MAX: Duration = Duration::from_millis(250);
 
 /// The polls that share a window. Watches that run do not wait behind those that begin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +41,7 @@ impl WindowKey {
     /// Ends when a poll that has no answer yet must give up its place.
     pub(super) async fn slot_timeout(self) {
         // The answer to a poll that waits for changes says nothing about the load. Such a poll only lets other tasks run first.
-        if self.waits_for_changes { yield_now().await } else { Box::pin(sleep(PLACE_KEPT_MAX)).await }
+        if self.waits_for_changes { yield_now().await } else { Box::pin(sleep(SLOT_HOLD_MAX)).await }
     }
 }
 
@@ -68,7 +68,7 @@ impl Outbox {
     ) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.entry(WindowKey::of(&poll)).or_default();
-        if window.in_flight < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
+        if window.in_flight < (SLOTS_TOTAL / shards.max(1)).clamp(WINDOW_SIZE_BOUNDS.0, WINDOW_SIZE_BOUNDS.1) {
             window.in_flight += 1;
             return Some((user, poll));
         }

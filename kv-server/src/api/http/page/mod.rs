@@ -49,9 +49,9 @@ use crate::{
 };
 
 /// Longest silence of a stream. By it the script tells a lost node from a quiet cluster.
-const BEAT: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-const PROTECTIONS: [(&str, &str); 4] = [
+const SECURITY_HEADERS: [(&str, &str); 4] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -103,7 +103,7 @@ impl Page {
     pub(super) fn files(self: &Arc<Self>) -> Router {
         let mut router = Router::new().route(PAGE_FILES[0], get(frame)).with_state(Arc::clone(self));
         for (path, (kind, text)) in PAGE_FILES[1..].iter().zip(FILES) {
-            router = router.route(path, get((PROTECTIONS, [(header::CONTENT_TYPE, kind)], text)));
+            router = router.route(path, get((SECURITY_HEADERS, [(header::CONTENT_TYPE, kind)], text)));
         }
         router
     }
@@ -123,7 +123,8 @@ impl Page {
         let topics = has_topics.then(|| topics::follow(call.gateway.clone(), call.caller.clone()));
         let state = (Arc::clone(self), call.caller, self.poller.subscribe(), topics);
         let events = stream::unfold(state, move |(page, caller, mut views, topics)| async move {
-            let view = timeout(BEAT, views.changed()).await.ok().and_then(|_| views.borrow_and_update().clone());
+            let view =
+                timeout(KEEPALIVE_INTERVAL, views.changed()).await.ok().and_then(|_| views.borrow_and_update().clone());
             let event = match view {
                 Some(view) => page.event(&view, wanted, &caller, topics.as_ref().map(|it| it.borrow()).as_deref()),
                 None => ":\n\n".to_owned(),
@@ -151,5 +152,5 @@ impl Page {
 async fn frame(State(page): State<Arc<Page>>, request: Request) -> impl IntoResponse {
     let needs_token = !Caller::of(request.extensions()).is_permitted(&page.shared.security, Need::Any);
     let html = Frame { sites: &page.sites, needs_token }.to_string();
-    (PROTECTIONS, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], html)
+    (SECURITY_HEADERS, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], html)
 }

@@ -26,9 +26,9 @@ use super::{status, topics::Topics};
 use crate::output::{flushed, print_error, print_line};
 
 /// Entries of a scan whose columns are lined up together.
-const ROWS_AT_ONCE: usize = 100;
+const ROWS_PER_BATCH: usize = 100;
 /// After a command, events are shown until none has come for this long.
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 /// The prompt comes back after this time, however many events come.
 const EVENTS_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -219,7 +219,7 @@ impl SessionState {
     /// Shows the events that a command has caused, so that they stand before the next command.
     pub(super) async fn drain_events(&mut self) {
         if !self.watches.is_empty() && !self.is_in_transaction() {
-            self.show_events(QUIET, EVENTS_TIME_MAX).await;
+            self.show_events(QUIET_PERIOD, EVENTS_TIME_MAX).await;
         }
     }
 
@@ -245,7 +245,7 @@ impl SessionState {
 
 async fn scan(client: &Client, options: &options::Scan) -> Result<u8, Error> {
     let mut parts = match options.call(client) {
-        Ok(scan) => scan.stream().chunks(ROWS_AT_ONCE),
+        Ok(scan) => scan.stream().chunks(ROWS_PER_BATCH),
         Err(why) => return Ok(refuse(why)),
     };
     let mut listing = Listing::new(options.keys_only);

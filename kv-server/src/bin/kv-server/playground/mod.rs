@@ -41,10 +41,10 @@ pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
         let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
         tokio::select! {
             played = run_playground(arguments, &logger) => played.map(ExitCode::from),
-            _ = terminate.recv() => Ok(ExitCode::from(SIGNALLED + 15)),
-            _ = interrupt.recv() => Ok(ExitCode::from(SIGNALLED + 2)),
+            _ = terminate.recv() => Ok(ExitCode::from(SIGNAL_EXIT_BASE + 15)),
+            _ = interrupt.recv() => Ok(ExitCode::from(SIGNAL_EXIT_BASE + 2)),
             // The terminal was closed.
-            _ = hangup.recv() => Ok(ExitCode::from(SIGNALLED + 1)),
+            _ = hangup.recv() => Ok(ExitCode::from(SIGNAL_EXIT_BASE + 1)),
         }
     })
 }
@@ -210,4 +210,4 @@ fn spawn_line_reader(mut editor: DefaultEditor) -> (blocking::Sender<&'static st
 }
 
 /// Shells add this to the number of the signal that ended a program.
-const SIGNALLED: u8 = 128;
+const SIGNAL_EXIT_BASE: u8 = 128;

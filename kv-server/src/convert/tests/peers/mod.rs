@@ -16,8 +16,8 @@ use kv_core::{
     level::Level,
     log::record::{EntryKind, LogEntry},
     message::{
-        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, Ping, Pong,
-        RaftMessage, RaftMessageKind, SlowReason, SnapshotMark, TimeReport,
+        ClaimedLeadership, Heartbeat, LeadershipRound, MarkDigest, MarkReport, PeerMessage, Ping, Pong,
+        REPORTED_MARKS_MAX, RaftMessage, RaftMessageKind, SlowReason, SnapshotMark, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
@@ -229,10 +229,10 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
 
 fn report(random: &mut Rng) -> MarkReport {
     let mut mark = || MarkDigest { index: LogIndex(number_of(random)), digest: Digest(random.u128(..)) };
-    let checkpoints = (0..MARKS_TOLD_MAX).map(|_| mark()).collect::<Vec<_>>();
+    let checkpoints = (0..REPORTED_MARKS_MAX).map(|_| mark()).collect::<Vec<_>>();
     MarkReport {
         number: number_of(random),
-        checkpoints: checkpoints[..random.usize(..=MARKS_TOLD_MAX)].to_vec(),
+        checkpoints: checkpoints[..random.usize(..=REPORTED_MARKS_MAX)].to_vec(),
         skipped: LogIndex(number_of(random)),
         wants_mark: random.bool(),
         wants_answer: random.bool(),
@@ -402,7 +402,7 @@ fn raft(random: &mut Rng) -> RaftMessage {
         reject_hint: LogIndex(number_of(random)),
         context: bytes(random),
         priority: random.i64(..),
-        follows_long_append: false,
+        follows_large_append: false,
     }
 }
 

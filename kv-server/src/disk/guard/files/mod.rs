@@ -53,7 +53,7 @@ struct Files {
     /// The files that were synced last.
     newest: LruCache<String, Arc<File>>,
     /// The lost files that wait to be written back.
-    rescued: BTreeMap<String, Arc<File>>,
+    pending_restore: BTreeMap<String, Arc<File>>,
     /// The checkpoint that was renamed last, until the next sync of its directory.
     renamed: Option<String>,
     /// The directories of the start. The last process may have ended before it had synced their names.
@@ -62,7 +62,7 @@ struct Files {
     /// The path at which the next check begins.
     next_check: String,
     /// The files that could not be written back. An operator may put them back.
-    given_up: BTreeSet<String>,
+    unrecoverable: BTreeSet<String>,
     /// Those of them of which the worker has not heard yet.
     destroyed: Vec<String>,
 
@@ -92,11 +92,11 @@ impl GuardedFiles {
             inventory: Inventory::new(root),
             unsynced: BTreeMap::new(),
             newest: LruCache::sparse(open_max),
-            rescued: BTreeMap::new(),
+            pending_restore: BTreeMap::new(),
             renamed: None,
             unsynced_directories: BTreeSet::new(),
             next_check: String::new(),
-            given_up: BTreeSet::new(),
+            unrecoverable: BTreeSet::new(),
             destroyed: Vec::new(),
             index: None,
             written_bytes: None,
@@ -181,7 +181,7 @@ impl Files {
         self.inventory.remove(path);
         self.unsynced.remove(path);
         self.newest.pop(path);
-        self.rescued.remove(path);
+        self.pending_restore.remove(path);
         self.guard.clear_loss(&self.at(path));
     }
 }

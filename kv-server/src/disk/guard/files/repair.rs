@@ -66,9 +66,9 @@ impl Files {
         let place = self.at(path);
         let probe = own.probe(&place)?;
         if probe == Probe::Own {
-            self.rescued.remove(path);
+            self.pending_restore.remove(path);
         } else {
-            self.rescued.extend(own.handle.upgrade().map(|file| (path.to_owned(), file)));
+            self.pending_restore.extend(own.handle.upgrade().map(|file| (path.to_owned(), file)));
         }
         self.guard.record(&place, probe);
         Ok(probe)
@@ -91,7 +91,7 @@ impl Files {
             (None, None) => {
                 // A replica that needs the file now stops serving by itself, until it has its state again.
                 self.forget(path);
-                self.given_up.insert(path.to_owned());
+                self.unrecoverable.insert(path.to_owned());
                 self.destroyed.push(path.to_owned());
                 return Ok(false);
             }
@@ -99,7 +99,7 @@ impl Files {
 
         let stat = Stat { bytes: own.stat.bytes, ..Stat::of(&copy)? };
         self.keep(path, OwnFile { stat, ..own }, Arc::new(copy));
-        self.rescued.remove(path);
+        self.pending_restore.remove(path);
         self.unsynced.remove(path);
         if let Some(index) = &self.index {
             index.reopen(path);
@@ -111,7 +111,7 @@ impl Files {
     fn set_foreign_files_aside(&self, directory: &str) {
         for name in self.at(directory).list_text().unwrap_or_default() {
             let path = child(directory, &name);
-            let is_known = self.inventory.get(&path).is_some() || self.given_up.contains(&path);
+            let is_known = self.inventory.get(&path).is_some() || self.unrecoverable.contains(&path);
             if self.area.has_directory(&path) {
                 self.set_foreign_files_aside(&path);
             } else if self.area.has_file(&path) && !is_known {

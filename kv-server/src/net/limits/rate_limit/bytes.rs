@@ -26,7 +26,7 @@ const FORGIVEN_PER_SECOND: u64 = 256 * 1024;
 /// waiting to be read.
 const UNATTRIBUTED_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
 /// Requests that take more than this fraction of the memory limit make credit scarce.
-const PRESSED_PART: usize = 2;
+const PRESSURE_DIVISOR: usize = 2;
 /// Credit of a new connection when credit is scarce.
 const CREDIT_BYTES: u64 = 256 * 1024;
 /// Most that complete messages add to it: the longest message that a peer sends.
@@ -52,7 +52,7 @@ pub(crate) struct Traffic {
     /// Received bytes of incomplete messages.
     pub(crate) held_bytes: u64,
     /// Whether requests on all connections leave little room.
-    pub(crate) is_pressed: bool,
+    pub(crate) is_under_pressure: bool,
     /// Connections of the port that are slowed down.
     pub(crate) throttled: u64,
 }
@@ -60,17 +60,18 @@ pub(crate) struct Traffic {
 impl Traffic {
     /// Reads the current values.
     pub(crate) fn of(connection: &ConnectionState) -> Self {
-        let is_pressed = connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSED_PART;
+        let is_under_pressure =
+            connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
         Self {
             whole_bytes: connection.whole_bytes(),
             held_bytes: connection.partial_bytes() as u64,
-            is_pressed,
+            is_under_pressure,
             throttled: connection.port_memory().throttled() as u64,
         }
     }
 
     fn credit_bytes(&self) -> u64 {
-        if self.is_pressed {
+        if self.is_under_pressure {
             CREDIT_BYTES + self.whole_bytes.min(EARNED_BYTES_MAX)
         } else {
             self.held_bytes + UNATTRIBUTED_BYTES_MAX
@@ -120,8 +121,8 @@ mod tests {
     /// With this many, each connection gets 512 KiB a second.
     const THROTTLED: u64 = 128;
 
-    fn of(whole_bytes: u64, held_bytes: u64, is_pressed: bool) -> Traffic {
-        Traffic { whole_bytes, held_bytes, is_pressed, throttled: THROTTLED }
+    fn of(whole_bytes: u64, held_bytes: u64, is_under_pressure: bool) -> Traffic {
+        Traffic { whole_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
     }
 
     /// Sends this many bytes in pieces, each as soon as it may be read, and returns the seconds that it took. Either
@@ -146,9 +147,9 @@ mod tests {
         let now = Instant::now();
         let mut whole_bytes = 0;
         let mut byte_limit = ByteLimiter::new(now);
-        let mut message = |bytes: u64, is_pressed: bool| {
+        let mut message = |bytes: u64, is_under_pressure: bool| {
             for piece in 0..bytes / PIECE as u64 {
-                let traffic = of(whole_bytes, piece * PIECE as u64, is_pressed);
+                let traffic = of(whole_bytes, piece * PIECE as u64, is_under_pressure);
                 assert!(byte_limit.is_within_credit(&traffic), "at {piece} of {bytes} bytes");
                 byte_limit.add_data(PIECE);
             }

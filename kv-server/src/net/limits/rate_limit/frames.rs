@@ -25,7 +25,7 @@ const RST_STREAM: u8 = 3;
 const FRAMES_BURST: i64 = 2_000;
 const FRAMES_PER_SECOND: i64 = 500;
 /// Allowance that a call earns: for its reset, and for the windows that the client grants for the response.
-const CALL_EARNS: i64 = 4;
+const FRAMES_PER_CALL: i64 = 4;
 /// Bytes of data, in either direction, that earn one frame.
 const BYTES_PER_FRAME: usize = 64;
 /// Shortest pause once the allowance is used up, so that the task does not wake for every frame.
@@ -37,7 +37,7 @@ pub(crate) struct FrameLimiter {
     /// Frames that are left. It is negative if one read contained more than were left.
     allowance: i64,
     /// When the allowance last grew with time.
-    granted: Instant,
+    last_refill: Instant,
     /// Bytes of the preface or of a payload before the next header.
     skip: usize,
     header: [u8; HEADER_BYTES],
@@ -64,7 +64,7 @@ impl FrameLimiter {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             allowance: FRAMES_BURST,
-            granted: now,
+            last_refill: now,
             skip: PREFACE_BYTES,
             header: [0; HEADER_BYTES],
             header_bytes: 0,
@@ -96,10 +96,10 @@ impl FrameLimiter {
 
     /// Adds the allowance for the time that has passed. Returns how long to pause reading if there is none left.
     pub(crate) fn throttle_delay(&mut self, now: Instant) -> Option<Duration> {
-        let micros = i64::try_from(now.duration_since(self.granted).as_micros()).unwrap_or(i64::MAX);
+        let micros = i64::try_from(now.duration_since(self.last_refill).as_micros()).unwrap_or(i64::MAX);
         let granted = micros.saturating_mul(FRAMES_PER_SECOND) / 1_000_000;
         if granted > 0 {
-            self.granted = now;
+            self.last_refill = now;
             self.earn(granted);
         }
         let millis = (1 - self.allowance).max(0) * 1_000 / FRAMES_PER_SECOND;
@@ -140,7 +140,7 @@ impl FrameLimiter {
     fn frame(&mut self, kind: u8) {
         self.speaks_http2 = true;
         match kind {
-            HEADERS => self.earn(CALL_EARNS),
+            HEADERS => self.earn(FRAMES_PER_CALL),
             // HTTP/2 itself limits tiny data frames. Honest clients send them too, for one small request after the
             // other.
             DATA if self.skip > 0 => self.earn(1 + (self.skip / BYTES_PER_FRAME) as i64),
@@ -185,8 +185,8 @@ mod tests {
         assert!(frame_limit.has_allowance());
         frame_limit.read(&ping);
         assert!(frame_limit.allowance <= 0);
-        let began = frame_limit.granted;
-        let mut now = frame_limit.granted;
+        let began = frame_limit.last_refill;
+        let mut now = frame_limit.last_refill;
         for _ in 0..10_000 {
             while let Some(wait) = frame_limit.throttle_delay(now) {
                 now += wait;
@@ -211,7 +211,7 @@ mod tests {
             (whole.allowance, whole.skip, whole.header_bytes),
             (single.allowance, single.skip, single.header_bytes)
         );
-        assert_eq!(whole.allowance, 100 - 3 + 1 + 1_000 / BYTES_PER_FRAME as i64 + CALL_EARNS + 1);
+        assert_eq!(whole.allowance, 100 - 3 + 1 + 1_000 / BYTES_PER_FRAME as i64 + FRAMES_PER_CALL + 1);
     }
 
     #[test]

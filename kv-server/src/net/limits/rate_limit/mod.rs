@@ -31,9 +31,9 @@ use self::{
 use crate::net::limits::{connection_state::ConnectionState, memory::ThrottleGuard};
 
 /// Resets in a portion.
-const PORTION_RESETS: usize = 32;
+const RESETS_PER_BATCH: usize = 32;
 /// Portions in a row that are no flood: a few rounds of all calls that a connection may have open.
-const BURST_PORTIONS_MAX: usize = 128;
+const BURST_BATCHES_MAX: usize = 128;
 /// Pause between two portions, in which the connection's task accepts the calls.
 const RESET_BATCH_DELAY: Duration = Duration::from_millis(1);
 
@@ -48,7 +48,7 @@ pub(crate) struct RateLimiter {
     /// Counts pauses.
     slowed: IntCounter,
     /// Portions of resets since the socket was last empty.
-    portions: usize,
+    reset_batches: usize,
     /// Bytes read from the socket that wait for the next portion.
     buffered: Vec<u8>,
     is_http2: bool,
@@ -59,7 +59,7 @@ impl RateLimiter {
     pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter) -> Self {
         let now = Instant::now();
         let mut frame_limit = FrameLimiter::new(now);
-        frame_limit.allow_resets(PORTION_RESETS);
+        frame_limit.allow_resets(RESETS_PER_BATCH);
         Self {
             connection,
             frame_limit,
@@ -67,7 +67,7 @@ impl RateLimiter {
             pause: None,
             throttled: None,
             slowed,
-            portions: 0,
+            reset_batches: 0,
             buffered: Vec::new(),
             is_http2: true,
         }
@@ -121,8 +121,8 @@ impl RateLimiter {
 
     /// Everything that had arrived was read, so the calls in it will have been accepted before the next read.
     pub(crate) fn record_drained(&mut self) {
-        self.frame_limit.allow_resets(PORTION_RESETS);
-        self.portions = 0;
+        self.frame_limit.allow_resets(RESETS_PER_BATCH);
+        self.reset_batches = 0;
     }
 
     /// Checks bytes that were read. Returns how many of them, at least one, may be passed on; the rest is buffered.
@@ -150,11 +150,11 @@ impl RateLimiter {
 
     /// Pauses before the next portion of resets.
     fn end_reset_batch(&mut self) {
-        self.frame_limit.allow_resets(PORTION_RESETS);
-        self.portions += 1;
+        self.frame_limit.allow_resets(RESETS_PER_BATCH);
+        self.reset_batches += 1;
 
         let mut pause = RESET_BATCH_DELAY;
-        if self.portions > BURST_PORTIONS_MAX {
+        if self.reset_batches > BURST_BATCHES_MAX {
             let port = self.connection.port_memory();
             self.throttled = Some(port.throttle());
             self.slowed.inc();

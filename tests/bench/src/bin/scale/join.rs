@@ -100,7 +100,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         let commands = next_commands(&PlannerContext {
             map: &map,
             replication: REPLICATION,
-            is_reached: |_| true,
+            is_reachable: |_| true,
             planner_input: &PlannerInput::default(),
         });
         planning += began.elapsed();

@@ -12,7 +12,7 @@ pub struct Anomaly {
     /// If they form a cycle: why each precedes the next, and the last the first.
     pub cycle: Vec<Dependency>,
     /// The proof. A cycle has one sentence for each dependency.
-    pub sentences: Vec<String>,
+    pub explanation: Vec<String>,
 }
 
 /// A class of anomalies.

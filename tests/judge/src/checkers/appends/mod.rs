@@ -28,18 +28,18 @@ use crate::history::{
 pub fn judge(history: &[Transaction]) -> Status {
     let mut lists = match lists(history) {
         Ok(lists) => lists,
-        Err(why) => return Status::Undecided(why),
+        Err(reason) => return Status::Undecided(reason),
     };
 
     let checked = lists.values_mut().try_for_each(|list| list.find_order().and_then(|()| list.check_reads()));
     if let Some(anomaly) = checked.err().or_else(|| find_cycle(history, &lists)) {
-        let why = anomaly.summary();
+        let reason = anomaly.summary();
         let anomaly = Some(Box::new(anomaly));
         return Status::Violated(Counterexample {
-            why,
+            reason,
             key: None,
             operations: Vec::new(),
-            among: history.len(),
+            searched_count: history.len(),
             anomaly,
         });
     }
@@ -204,7 +204,7 @@ impl<'a> List<'a> {
             class,
             transactions: nodes.map(|node| self.history[node].clone()).collect(),
             cycle: Vec::new(),
-            sentences: vec![format!("In key {}, T{} read {what}", self.key, self.history[reader].id)],
+            explanation: vec![format!("In key {}, T{} read {what}", self.key, self.history[reader].id)],
         }
     }
 
@@ -274,8 +274,8 @@ fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
     let (transactions, cycle): (Vec<_>, Vec<_>) =
         graph.weakest_cycle()?.into_iter().map(|(node, dependency)| (history[node].clone(), dependency)).unzip();
     let pairs = transactions.iter().zip(transactions.iter().cycle().skip(1));
-    let sentences = pairs.zip(&cycle).map(|((from, to), dependency)| explain(from, to, *dependency, lists)).collect();
-    Some(Anomaly { class: Class::of_cycle(&cycle), transactions, cycle, sentences })
+    let explanation = pairs.zip(&cycle).map(|((from, to), dependency)| explain(from, to, *dependency, lists)).collect();
+    Some(Anomaly { class: Class::of_cycle(&cycle), transactions, cycle, explanation })
 }
 
 /// Says why one transaction precedes another.

@@ -66,7 +66,7 @@ fn a_cycle_is_short_and_explained() {
     let anomaly = violated.anomaly.unwrap();
     assert_eq!(anomaly.name(), "G2-realtime");
     assert_eq!(
-        anomaly.sentences,
+        anomaly.explanation,
         [
             "T1 ended before T4 began",
             "T4 read key y without 1, which T0 appended",

@@ -30,7 +30,7 @@ pub struct MinimalHistory {
     /// The operations, in the order of their calls.
     pub operations: Vec<RegisterOperation>,
     /// Whether a smaller set may exist, because the search for one was given up.
-    pub is_cut_short: bool,
+    pub hit_step_limit: bool,
     /// Steps that the search took.
     pub steps: u64,
 }
@@ -55,21 +55,21 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = truncate_at(operations, end);
-    let mut trials = Shrinker { last, steps, were_given_up: false };
+    let mut trials = Shrinker { last, steps, hit_step_limit: false };
     // A write without a condition depends on nothing.
     let is_plain =
         |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
     let kept = trials.near(&beginning, before_max, is_plain);
     let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
     let operations = trials.remove_unneeded(kept, &beginning);
-    Some(MinimalHistory { operations, is_cut_short: trials.were_given_up, steps: trials.steps })
+    Some(MinimalHistory { operations, hit_step_limit: trials.hit_step_limit, steps: trials.steps })
 }
 
 struct Shrinker {
     /// The call of the operation that is not explained.
     last: usize,
     steps: u64,
-    were_given_up: bool,
+    hit_step_limit: bool,
 }
 
 impl Shrinker {
@@ -103,7 +103,7 @@ impl Shrinker {
         let trial = attempt(&steps(operations), NIL, left.min(TRIAL_STEPS_MAX));
         // The preparation costs about a step for each operation.
         self.steps += trial.steps + operations.len() as u64;
-        self.were_given_up |= trial.verdict == Verdict::Undecided;
+        self.hit_step_limit |= trial.verdict == Verdict::Undecided;
         matches!(trial.verdict, Verdict::NotLinearizable(_))
     }
 
@@ -113,7 +113,7 @@ impl Shrinker {
         mut kept: Vec<RegisterOperation>,
         beginning: &[RegisterOperation],
     ) -> Vec<RegisterOperation> {
-        self.were_given_up = false;
+        self.hit_step_limit = false;
         let mut piece = kept.len().div_ceil(2).max(1);
 
         loop {
@@ -121,7 +121,7 @@ impl Shrinker {
             let mut dropped = false;
             while start < kept.len() {
                 if self.steps >= STEPS_MAX {
-                    self.were_given_up = true;
+                    self.hit_step_limit = true;
                     return kept;
                 }
 
@@ -321,7 +321,7 @@ mod tests {
                 panic!("seed {seed}: it is stale")
             };
             assert!(core.operations.len() <= 4, "seed {seed}: {core:?}");
-            assert!(!core.is_cut_short, "seed {seed}: {core:?}");
+            assert!(!core.hit_step_limit, "seed {seed}: {core:?}");
             assert!(core.steps < STEPS_MAX, "seed {seed}: {} steps", core.steps);
         }
     }

@@ -14,7 +14,7 @@ use super::formatting::{counted, counterexample_intro};
 use crate::{
     consistency::linearizability::{
         search::{Model, Verdict, attempt},
-        shrink::CUT_SHORT,
+        shrink::STEP_LIMIT_NOTE,
         steps::{Step, Steps},
     },
     history::{
@@ -95,7 +95,7 @@ pub fn judge(operations: &[RegisterOperation]) -> RegisterVerdict {
         if found.verdict != Verdict::Undecided {
             let operations = operations.to_vec();
             let steps = found.steps;
-            return RegisterVerdict::Violated(MinimalHistory { operations, is_cut_short: true, steps });
+            return RegisterVerdict::Violated(MinimalHistory { operations, hit_step_limit: true, steps });
         }
     }
     RegisterVerdict::Undecided
@@ -166,8 +166,8 @@ pub fn judge_all(
                 out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
                 out += &format!("{}:\n\n", counterexample_intro(core.operations.len(), operations.len(), &of_key));
                 core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
-                if core.is_cut_short {
-                    out += &format!("\n{CUT_SHORT}\n");
+                if core.hit_step_limit {
+                    out += &format!("\n{STEP_LIMIT_NOTE}\n");
                 }
                 if is_assumed {
                     out += "\nA register is taken to begin with nil; --initial sets another value.\n";

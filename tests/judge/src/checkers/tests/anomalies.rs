@@ -179,7 +179,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
     let shown: Vec<_> =
         judged.violations().flat_map(|(_, violated)| &violated.operations).map(|shown| shown.id).collect();
     assert_eq!(shown, [0, 1, 9], "{}", text::report(&lost, &judged));
-    assert!(judged.violations().all(|(_, violated)| violated.why.contains("what a leader acknowledged is kept")));
+    assert!(judged.violations().all(|(_, violated)| violated.reason.contains("what a leader acknowledged is kept")));
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn a_good_run_is_ok_and_every_promise_was_looked_at() {
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&run, &judged));
     for finding in &judged.findings {
         let is_asked = matches!(finding.status, Status::Held(_));
-        assert_eq!(is_asked, finding.promise != Guarantee::Values, "{finding:?}");
+        assert_eq!(is_asked, finding.guarantee != Guarantee::Values, "{finding:?}");
     }
     let report = text::report(&run, &judged);
     assert!(report.contains("verdict  ok: all 8 promises"), "{report}");
@@ -310,6 +310,6 @@ fn a_search_that_explodes_is_given_up_and_is_no_pass() {
         matches!(&status, Status::Undecided(why) if why.contains("41 of them writes of unknown outcome")),
         "{status:?}"
     );
-    let judged = CheckResults { findings: vec![Finding { promise: Guarantee::Order, status }] };
+    let judged = CheckResults { findings: vec![Finding { guarantee: Guarantee::Order, status }] };
     assert_eq!(judged.verdict(), Verdict::Undecided);
 }

@@ -74,13 +74,13 @@ fn explain(key: &Name, operations: Vec<Operation>, verdict: Verdict) -> Violatio
         return Violation { property: NAME, what, at: at.unwrap_or_default() };
     }
     let total = operations.len();
-    let shrink::MinimalHistory { operations: core, is_cut_short, .. } = shrink::shrink(operations, &verdict);
+    let shrink::MinimalHistory { operations: core, hit_step_limit, .. } = shrink::shrink(operations, &verdict);
     let mut what = format!("key {key}: no order explains these {} of {total} operations:", core.len());
     for operation in &core {
         what.push_str(&format!("\n  {operation}"));
     }
-    if is_cut_short {
-        what.push_str(&format!("\n  {}", shrink::CUT_SHORT));
+    if hit_step_limit {
+        what.push_str(&format!("\n  {}", shrink::STEP_LIMIT_NOTE));
     }
     what.push_str(&format!("\n  {}", judge(&core, STEPS_MAX).describe()));
     let at = core.iter().filter_map(|operation| operation.completed.as_ref()).map(|(at, _)| *at).max();

@@ -112,7 +112,7 @@ impl Model for Effect {
 pub struct Register {
     present: bool,
     /// The write that put the present value, if reads can identify it.
-    named: Option<u64>,
+    writer: Option<u64>,
     /// The revision of the present value, if it is known.
     revision: Option<Revision>,
     /// The lowest revision that the last change can have.
@@ -135,7 +135,7 @@ impl Register {
     fn holds(&self, entry: Option<(u64, Revision)>) -> bool {
         match entry {
             None => !self.present,
-            Some((write, revision)) => self.present && self.named == Some(write) && self.revision == Some(revision),
+            Some((write, revision)) => self.present && self.writer == Some(write) && self.revision == Some(revision),
         }
     }
 
@@ -172,16 +172,16 @@ impl Register {
             Some(revision) => revision.0,
             None => before.floor + 1,
         };
-        let (named, revision) = if change.delete { (None, None) } else { (change.named, change.revision) };
-        Some(Self { present: !change.delete, named, revision, floor })
+        let (writer, revision) = if change.delete { (None, None) } else { (change.writer, change.revision) };
+        Some(Self { present: !change.delete, writer, revision, floor })
     }
 
     fn hash(&self) -> u128 {
         let mut bytes = [0; 27];
         bytes[0] = u8::from(self.present);
-        bytes[1] = u8::from(self.named.is_some());
+        bytes[1] = u8::from(self.writer.is_some());
         bytes[2] = u8::from(self.revision.is_some());
-        bytes[3..11].copy_from_slice(&self.named.unwrap_or(0).to_le_bytes());
+        bytes[3..11].copy_from_slice(&self.writer.unwrap_or(0).to_le_bytes());
         bytes[11..19].copy_from_slice(&self.revision.unwrap_or_default().0.to_le_bytes());
         bytes[19..27].copy_from_slice(&self.floor.to_le_bytes());
         xxh3_128(&bytes)
@@ -235,7 +235,7 @@ struct Search<'a, E: Model> {
     set: u128,
     seen: HashSet<u128>,
     path: Vec<Frame<E::State>>,
-    left: usize,
+    remaining: usize,
 }
 
 struct Class<'a, E> {
@@ -290,7 +290,7 @@ impl<'a, E: Model> Search<'a, E> {
             set: 0,
             seen: HashSet::new(),
             path: Vec::new(),
-            left: steps.must.len(),
+            remaining: steps.must.len(),
         }
     }
 
@@ -298,7 +298,7 @@ impl<'a, E: Model> Search<'a, E> {
         let mut reached = (0, 0);
         let mut after: Option<Choice> = None;
         for step in 0..steps_max {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 return (Verdict::Linearizable, step);
             }
 
@@ -397,7 +397,7 @@ impl<'a, E: Model> Search<'a, E> {
         match choice {
             Choice::Must(i) => {
                 self.list.unlink(i);
-                self.left -= 1;
+                self.remaining -= 1;
                 self.ranks_done += usize::from(self.rank[i].is_some());
             }
             Choice::May(class) => self.classes[class].used += 1,
@@ -412,7 +412,7 @@ impl<'a, E: Model> Search<'a, E> {
             match frame.choice {
                 Choice::Must(i) => {
                     self.list.relink(i);
-                    self.left += 1;
+                    self.remaining += 1;
                     self.ranks_done -= usize::from(self.rank[i].is_some());
                 }
                 Choice::May(class) => self.classes[class].used -= 1,

@@ -21,7 +21,7 @@ pub const STEPS_MAX: u64 = 2_000_000;
 const PAIRS_OPERATIONS_MAX: usize = 600;
 
 /// The remark on a core that may not be the smallest.
-pub const CUT_SHORT: &str = "fewer may be enough: the search for them was given up";
+pub const STEP_LIMIT_NOTE: &str = "fewer may be enough: the search for them was given up";
 
 /// Operations without an order.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct MinimalHistory {
     /// The operations.
     pub operations: Vec<Operation>,
     /// Whether the search for a smaller core was given up.
-    pub is_cut_short: bool,
+    pub hit_step_limit: bool,
     /// The number of steps that the search took.
     pub steps: u64,
 }
@@ -39,11 +39,11 @@ pub struct MinimalHistory {
 pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> MinimalHistory {
     let mut trials = Shrinker::default();
     let small = prefix_where_stuck(&operations, verdict).and_then(|beginning| trials.small_core(&beginning));
-    let (operations, is_cut_short) = match small {
+    let (operations, hit_step_limit) = match small {
         Some(core) => (core, false),
         None => trials.core_of_prefix(operations),
     };
-    MinimalHistory { operations, is_cut_short, steps: trials.steps }
+    MinimalHistory { operations, hit_step_limit, steps: trials.steps }
 }
 
 /// The history as it was known at the answer at which the search was stuck.
@@ -58,19 +58,19 @@ fn prefix_where_stuck(operations: &[Operation], verdict: &Verdict) -> Option<Vec
 #[derive(Default)]
 struct Shrinker {
     steps: u64,
-    were_given_up: bool,
+    hit_step_limit: bool,
 }
 
 impl Shrinker {
     fn judge(&mut self, operations: &[Operation]) -> Verdict {
         let left = STEPS_MAX.saturating_sub(self.steps);
         if left == 0 {
-            self.were_given_up = true;
+            self.hit_step_limit = true;
             return Verdict::Undecided;
         }
         let (verdict, steps) = judge_counting_steps(operations, left.min(TRIAL_STEPS_MAX));
         self.steps += steps;
-        self.were_given_up |= verdict == Verdict::Undecided;
+        self.hit_step_limit |= verdict == Verdict::Undecided;
         verdict
     }
 
@@ -117,7 +117,7 @@ impl Shrinker {
             return (core, false);
         }
         let core = self.remove_unneeded(operations);
-        (core, self.were_given_up)
+        (core, self.hit_step_limit)
     }
 
     fn shortest_prefix(&mut self, operations: Vec<Operation>) -> Vec<Operation> {
@@ -147,7 +147,7 @@ impl Shrinker {
             let mut start = 0;
             while start < operations.len() {
                 if self.steps >= STEPS_MAX {
-                    self.were_given_up = true;
+                    self.hit_step_limit = true;
                     return operations;
                 }
 

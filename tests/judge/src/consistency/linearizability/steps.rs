@@ -63,7 +63,7 @@ pub enum Effect {
 pub struct Change {
     /// The write's number if it puts a value with a known revision, so that reads can identify it; `None` for a put
     /// that no operation has seen.
-    pub named: Option<u64>,
+    pub writer: Option<u64>,
     /// Whether the change empties the register.
     pub delete: bool,
     /// The condition that must hold.
@@ -161,7 +161,7 @@ fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of:
     for (id, write) in writes {
         let Call::Write { value, condition, .. } = &write.operation.call else { continue };
         let change = Change {
-            named: write.revision.filter(|_| value.is_some()).map(|_| *id),
+            writer: write.revision.filter(|_| value.is_some()).map(|_| *id),
             delete: value.is_none(),
             condition: required(*condition),
             previous: previous_of.get(id).cloned().flatten(),

@@ -13,7 +13,7 @@ pub(super) struct Entry<'a> {
     pub(super) function: &'a str,
     pub(super) value: Value<'a>,
     /// Whether it is a map without the field `:value`.
-    pub(super) lacks_value: bool,
+    pub(super) is_missing_value: bool,
     /// Some tests name the register in a field of its own.
     pub(super) key: Option<Value<'a>>,
     /// Jepsen's `:time`, which is in nanoseconds. Other programs may use another unit, or no number.
@@ -80,7 +80,7 @@ fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
         kind: kind.as_ref().and_then(Value::word).ok_or("expected a :type")?,
         // Elle needs no :f.
         function: function.as_ref().and_then(Value::word).unwrap_or("txn"),
-        lacks_value: value.is_none(),
+        is_missing_value: value.is_none(),
         value: value.unwrap_or(Value::Nil),
         key,
         time: number,
@@ -139,7 +139,7 @@ fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError
             kind,
             function,
             value,
-            lacks_value: false,
+            is_missing_value: false,
             key: None,
             time: None,
             has_unreadable_time: false,

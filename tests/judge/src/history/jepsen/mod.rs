@@ -39,7 +39,7 @@ pub struct JepsenHistory {
     /// The transactions on lists.
     pub transactions: Vec<Transaction>,
     /// The number of entries and lines that are no operations of clients, such as those of the nemesis.
-    pub remarks: usize,
+    pub ignored_entries: usize,
     /// The number of writes and answers to reads that lack a `:value`, and count as `nil`.
     pub missing_values: usize,
     /// The number of entries whose `:time` is no number.
@@ -172,7 +172,7 @@ enum Place {
 impl<'a> HistoryBuilder<'a> {
     fn finish(self, other_lines: usize) -> Result<JepsenHistory, ReadError> {
         let mut history = self.history;
-        history.remarks += other_lines;
+        history.ignored_entries += other_lines;
         if history.registers.is_empty() && history.transactions.is_empty() {
             let what = "expected lines such as `0 :invoke :read nil`, or maps with :process and :type, found none";
             return Err(ReadError { line: 0, what: what.into() });
@@ -198,7 +198,7 @@ impl<'a> HistoryBuilder<'a> {
         let may_write = matches!(entry.function, "write" | "cas" | "txn");
         let is_remark = entry.kind == "info" && !may_write && !self.open.contains_key(entry.process);
         if is_remark || entry.process == "nemesis" {
-            self.history.remarks += 1;
+            self.history.ignored_entries += 1;
             return Ok(());
         }
 
@@ -206,9 +206,9 @@ impl<'a> HistoryBuilder<'a> {
         self.times.record(entry);
         self.history.unreadable_times += usize::from(entry.has_unreadable_time);
         if matches!((entry.kind, entry.function), ("ok", "read") | ("invoke", "write")) {
-            self.history.missing_values += usize::from(entry.lacks_value);
+            self.history.missing_values += usize::from(entry.is_missing_value);
             let first = self.without_values.entry(entry.function).or_insert(Some(entry.line));
-            *first = first.filter(|_| entry.lacks_value);
+            *first = first.filter(|_| entry.is_missing_value);
         }
 
         match entry.kind {

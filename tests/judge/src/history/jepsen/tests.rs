@@ -40,7 +40,7 @@ fn logs_and_histories_in_every_form_are_read_alike() {
             shown,
             ["line 1: process 0 read -> ok 3 at line 4", "line 2: process 1 cas [1 2] -> info at line 5"]
         );
-        assert_eq!(history.remarks, 1, "{text}");
+        assert_eq!(history.ignored_entries, 1, "{text}");
     }
 }
 

@@ -48,8 +48,8 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
 
 /// Shortens a description that quotes the contents of two logs.
 fn shortened(what: &str) -> String {
-    const MOST: usize = 4_000;
-    let mut text: String = what.chars().take(MOST).collect();
+    const LENGTH_MAX: usize = 4_000;
+    let mut text: String = what.chars().take(LENGTH_MAX).collect();
     if text.len() < what.len() {
         text += " ...";
     }

@@ -218,10 +218,10 @@ fn run_all(arguments: &Arguments) -> ExitCode {
     let plans =
         |number| (number < runs).then(|| plan(arguments, first + number).expect("the settings were just tried"));
     let reach = PointCoverage::default();
-    let mut told = RunTotals { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
+    let mut totals = RunTotals { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
     let jobs = if arguments.trace.is_some() { 1 } else { arguments.jobs };
-    seeds::run_each(jobs, plans, || trace(arguments), |run| told.record_run(arguments, run));
-    told.end(arguments)
+    seeds::run_each(jobs, plans, || trace(arguments), |run| totals.record_run(arguments, run));
+    totals.end(arguments)
 }
 
 fn refuse(reason: &str) -> ExitCode {
@@ -286,14 +286,14 @@ impl RunTotals {
         }
         print_report(arguments, &run.report, run.seconds);
 
-        let mut goes_on = true;
+        let mut continues = true;
         if let Some(campaign) = &mut self.campaign
             && let Err(reason) = campaign.add(&run.report)
         {
             eprintln!("{reason}");
-            goes_on = false;
+            continues = false;
         }
-        goes_on &= arguments.days.is_none_or(|days| (self.simulated_micros as f64) < days * DAY_MICROS);
+        continues &= arguments.days.is_none_or(|days| (self.simulated_micros as f64) < days * DAY_MICROS);
 
         if run.report.failure.is_some() {
             self.failed += 1;
@@ -301,12 +301,12 @@ impl RunTotals {
             if self.failed == 1 {
                 failing::report_failure(arguments, run);
             }
-            goes_on &= arguments.keep_going;
+            continues &= arguments.keep_going;
         } else if let Some(name) = arguments.save.as_ref().filter(|_| arguments.runs == 1) {
             failing::save(name, arguments.why.as_deref().unwrap_or("kept by hand"), &run.report.plan);
         }
 
-        goes_on && arguments.cpu_secs.is_none_or(|most| cpu_seconds() - self.began <= most)
+        continues && arguments.cpu_secs.is_none_or(|most| cpu_seconds() - self.began <= most)
     }
 
     fn end(self, arguments: &Arguments) -> ExitCode {
@@ -323,8 +323,8 @@ impl RunTotals {
             self.simulated_micros as f64 / 1e6,
             self.simulated_micros as f64 / 1e6 / seconds
         ));
-        let came_to_all = points::report_coverage(&self.reach, arguments.points, arguments.points_required);
-        if self.failed > 0 || !came_to_all { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+        let reached_all = points::report_coverage(&self.reach, arguments.points, arguments.points_required);
+        if self.failed > 0 || !reached_all { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }
 

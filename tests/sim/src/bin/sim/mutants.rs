@@ -44,7 +44,7 @@ struct SearchResult {
 struct Failure {
     seed: u64,
     /// The property that did not hold.
-    by: String,
+    property: String,
 }
 
 /// Whether this process is the copy, with a bug switched on.
@@ -83,7 +83,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     for bug in &bugs {
         let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
         let SearchResult { failure, seconds } = variant.find(bug).unwrap_or_default();
-        let Some(Failure { seed, by }) = failure else {
+        let Some(Failure { seed, property }) = failure else {
             failed += 1;
             row([&name, &bug.what, "NO", &seconds, "", ""]);
             continue;
@@ -100,7 +100,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
             eprintln!("{} has the new witness {seed}: commit its file", bug.name);
         }
         failed += u32::from(found.is_err());
-        row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed.to_string(), &by]);
+        row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed.to_string(), &property]);
     }
 
     print_line(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
@@ -190,11 +190,11 @@ impl MutantWorkspace {
     /// Runs the first seeds of a search without any bug.
     fn control(&self, search: &str) -> Option<SearchResult> {
         let scenarios = match search {
-            "changes" => changes::SEEDS_FOR_ALL,
-            "limits" => limits::SEEDS_FOR_ALL,
-            "pauses" => pauses::SEEDS_FOR_ALL,
-            "troubles" => sustained_faults::SEEDS_FOR_ALL,
-            "wakes" => wakeups::SEEDS_FOR_ALL,
+            "changes" => changes::SCENARIO_COUNT,
+            "limits" => limits::SCENARIO_COUNT,
+            "pauses" => pauses::SCENARIO_COUNT,
+            "troubles" => sustained_faults::SCENARIO_COUNT,
+            "wakes" => wakeups::SCENARIO_COUNT,
             _ => 1,
         };
         let runs = (CONTROL_RUNS * scenarios).to_string();
@@ -210,7 +210,7 @@ fn run(sim: &mut Command, first: u64) -> Option<SearchResult> {
 
     // `--overload` runs one seed, and does not name it.
     let under_load = text.lines().find_map(|line| line.strip_prefix("FAILED: "));
-    let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, by: by.to_owned() }));
+    let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, property: by.to_owned() }));
 
     // Status 3 means that the time was over before a seed failed.
     let is_verdict = failure.is_some() || matches!(output.status.code(), Some(0 | 3));
@@ -222,5 +222,5 @@ fn failed_seed(text: &str) -> Option<Failure> {
     let mut lines = text.lines().skip_while(|line| !line.ends_with(": FAILED"));
     let seed = lines.next()?.strip_prefix("seed ")?.strip_suffix(": FAILED")?.parse().ok()?;
     let by = lines.next().unwrap_or_default().trim();
-    Some(Failure { seed, by: by.split(" does not hold").next().unwrap_or(by).to_owned() })
+    Some(Failure { seed, property: by.split(" does not hold").next().unwrap_or(by).to_owned() })
 }

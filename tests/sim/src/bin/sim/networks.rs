@@ -22,19 +22,19 @@ pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
     let began = cpu_seconds();
 
     for (number, network) in digraphs::all().into_iter().enumerate().skip(arguments.from).take(arguments.count) {
-        let borne = run_network(number, network, trace(arguments));
+        let outcome = run_network(number, network, trace(arguments));
         run += 1;
         owed += usize::from(network.can_elect_leader());
-        simulated_micros += borne.report.simulated_micros;
+        simulated_micros += outcome.report.simulated_micros;
 
-        if !borne.is_live() {
+        if !outcome.is_live() {
             stalled += 1;
             let known = if is_excepted(number) { "known" } else { "NEW" };
-            print_line(format_args!("network {number} stalls shards {:?} ({known}): {network}", borne.stalled));
+            print_line(format_args!("network {number} stalls shards {:?} ({known}): {network}", outcome.stalled));
         } else if !arguments.brief {
-            print_line(format_args!("network {number} holds: {network} (trace {:016x})", borne.report.trace_hash));
+            print_line(format_args!("network {number} holds: {network} (trace {:016x})", outcome.report.trace_hash));
         }
-        if let Some(what) = borne.violation() {
+        if let Some(what) = outcome.violation() {
             broken += 1;
             print_line(format_args!("network {number}: FAILED\n  {what}"));
             print_line(format_args!(

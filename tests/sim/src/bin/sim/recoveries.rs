@@ -36,9 +36,9 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
         }
     }
 
-    let recovery::RecoveryStats { anew, shortened, whole, interrupted } = sum;
+    let recovery::RecoveryStats { recreated, truncated, intact, interrupted } = sum;
     print_line(format_args!(
-        "{failed} failures; {whole} shards kept everything, {shortened} lost their last entries, {anew} began anew; {interrupted} \
+        "{failed} failures; {intact} shards kept everything, {truncated} lost their last entries, {recreated} began anew; {interrupted} \
          recoveries were interrupted; {restores} clusters were restored; {:.2} s of CPU",
         cpu_seconds() - began
     ));

@@ -26,7 +26,7 @@ pub(crate) struct FinishedRun {
 }
 
 /// The most finished runs that wait for the report of an earlier one.
-const ENDED_WAITING_MAX: usize = 16;
+const BUFFERED_RESULTS_MAX: usize = 16;
 
 /// Runs the plans that `plans` returns for the numbers from 0 on, until it returns none or `take` returns false. `take`
 /// gets the results in the order of the numbers. With one job everything happens on this thread, with a trace from
@@ -45,7 +45,7 @@ pub(crate) fn run_each(
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let (tell, ended) = mpsc::sync_channel(ENDED_WAITING_MAX);
+        let (tell, ended) = mpsc::sync_channel(BUFFERED_RESULTS_MAX);
         for _ in 0..jobs {
             let tell = tell.clone();
             let next = &next;

@@ -24,7 +24,7 @@ pub struct AtomicityChecker(BTreeMap<Vec<u8>, Call>);
 #[derive(Debug)]
 struct Call {
     at: Moment,
-    ran: Option<CommandOutcome>,
+    run_outcome: Option<CommandOutcome>,
     is_refused: bool,
     /// The entry for which it was acknowledged early, and those in which it met a lock.
     accepted: Option<(LogIndex, Term)>,
@@ -48,7 +48,7 @@ impl AtomicityChecker {
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
         self.0
             .entry(identity_of(command))
-            .or_insert(Call { at, ran: None, is_refused: false, accepted: None, blocked: Vec::new() })
+            .or_insert(Call { at, run_outcome: None, is_refused: false, accepted: None, blocked: Vec::new() })
             .at
             == at
     }
@@ -59,10 +59,10 @@ impl AtomicityChecker {
     /// If it has run before, or its caller was told that it never will.
     pub fn ran(&mut self, command: &Command, outcome: CommandOutcome) -> Result<Option<Moment>, String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(None) };
-        if call.ran.is_some() || call.is_refused {
+        if call.run_outcome.is_some() || call.is_refused {
             return Err(format!("{command:?} is run with {outcome:?}, after {call:?}"));
         }
-        call.ran = Some(outcome);
+        call.run_outcome = Some(outcome);
         Ok(Some(call.at))
     }
 
@@ -83,7 +83,7 @@ impl AtomicityChecker {
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.0.get_mut(&identity_of(command)).ok_or("an answer without a call")?;
 
-        let is_right = match (result, &call.ran) {
+        let is_right = match (result, &call.run_outcome) {
             (Ok(Answer::Accepted { token }), _) => {
                 !call.blocked.contains(call.accepted.insert((token.index, token.term)))
             }
@@ -118,7 +118,7 @@ impl AtomicityChecker {
         if is_right {
             Ok(())
         } else {
-            Err(format!("{command:?} is answered with {result:?}, and has run with {:?}", call.ran))
+            Err(format!("{command:?} is answered with {result:?}, and has run with {:?}", call.run_outcome))
         }
     }
 }

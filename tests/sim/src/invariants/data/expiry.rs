@@ -15,7 +15,7 @@ pub const NAME: &str = "no key goes early";
 #[derive(Debug, Default)]
 pub struct ExpiryChecker {
     /// For each key: the simulated time of the last call that gave it one.
-    timed: BTreeMap<Key, (u64, Ttl)>,
+    ttls: BTreeMap<Key, (u64, Ttl)>,
     /// The simulated times at which a clock has jumped forward.
     jumps: Vec<u64>,
 }
@@ -23,7 +23,7 @@ pub struct ExpiryChecker {
 impl ExpiryChecker {
     /// A command that was called at this time has given a key a time to live.
     pub fn record_ttl(&mut self, key: Key, ttl: Ttl, called_micros: u64) {
-        self.timed.insert(key, (called_micros, ttl));
+        self.ttls.insert(key, (called_micros, ttl));
     }
 
     /// A clock jumps forward.
@@ -43,7 +43,7 @@ impl ExpiryChecker {
     /// # Errors
     /// If that is too early.
     pub fn expired(&self, key: &Key, micros: u64, rate_ppm: u64) -> Result<(), String> {
-        let (called, ttl) = self.timed.get(key).ok_or_else(|| format!("{key:?} has expired without a time to live"))?;
+        let (called, ttl) = self.ttls.get(key).ok_or_else(|| format!("{key:?} has expired without a time to live"))?;
         let passed = self.elapsed_micros_max(*called, micros, rate_ppm);
         if passed < ttl.millis() * 1_000 {
             return Err(format!("{key:?} has expired after at most {passed} us of its {ttl:?}"));

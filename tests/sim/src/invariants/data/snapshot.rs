@@ -28,7 +28,7 @@ pub struct ExpectedContents {
     /// The keys with locks whose primary shards are not among the states.
     pub in_doubt: Vec<Key>,
     /// The times to live that pages have told.
-    told_ttls: BTreeMap<Key, Option<u64>>,
+    reported_ttls: BTreeMap<Key, Option<u64>>,
 }
 
 impl ExpectedContents {
@@ -144,7 +144,7 @@ impl ExpectedContents {
             }
 
             // The leader's clock is ahead of the time in its log, so the model knows only a bound.
-            let first = *self.told_ttls.entry(key.clone()).or_insert(*ttl_millis);
+            let first = *self.reported_ttls.entry(key.clone()).or_insert(*ttl_millis);
             if ttl_millis.is_some() != ttl_millis_max.is_some() || ttl_millis > ttl_millis_max || *ttl_millis != first {
                 return Err(format!("{key:?} lives {ttl_millis:?} ms, at first {first:?}, at most {ttl_millis_max:?}"));
             }

@@ -333,9 +333,9 @@ pub enum Fact {
         /// The shard's revision in the state that was read.
         at: Revision,
         /// The greatest age that the client accepts, in microseconds of the replica's own clock; `None` for any.
-        asked_micros_max: Option<u64>,
+        requested_age_micros_max: Option<u64>,
         /// The age in the answer, by the same clock; `None` if it is unknown.
-        told_micros: Option<u64>,
+        reported_age_micros: Option<u64>,
         /// The simulated time at which that clock showed the moment to which this age reaches back.
         current_at_micros: Option<u64>,
     },

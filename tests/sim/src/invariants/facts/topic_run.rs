@@ -25,5 +25,5 @@ pub struct TopicStep {
     /// The keys that it has changed.
     pub writes: Vec<(Key, Revision)>,
     /// The keys that it has given a time to live.
-    pub timed: Vec<(Key, Ttl)>,
+    pub ttls: Vec<(Key, Ttl)>,
 }

@@ -82,7 +82,7 @@ pub enum Effect {
 pub struct Model {
     shards: BTreeMap<ShardId, ShardHistory>,
     /// Digests of states that no committed entry has produced yet, with the replicas that reported them.
-    early: BTreeMap<(ShardId, LogIndex), Vec<(ReplicaLocation, Digest)>>,
+    early_digests: BTreeMap<(ShardId, LogIndex), Vec<(ReplicaLocation, Digest)>>,
     /// Effects that nobody has taken yet, with the moments at which they were committed.
     effects: Vec<(Moment, Effect)>,
 }
@@ -222,8 +222,8 @@ impl Model {
         commands: &[Command],
         change: Option<&ConfigurationChange>,
     ) -> Result<(), String> {
-        let past = self.shards.get_mut(&shard).ok_or_else(|| format!("there is no shard {shard}"))?;
-        past.apply(at, commands, change).map_err(|what| format!("shard {shard}: {what}"))?;
+        let history = self.shards.get_mut(&shard).ok_or_else(|| format!("there is no shard {shard}"))?;
+        history.apply(at, commands, change).map_err(|what| format!("shard {shard}: {what}"))?;
         self.add_split_children(shard);
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Model {
     /// Whether a shard has records that are left of one that was split off.
     #[must_use]
     pub fn has_leftovers(&self, shard: ShardId) -> bool {
-        match self.shards.get(&shard).map(|past| &past.state) {
+        match self.shards.get(&shard).map(|history| &history.state) {
             Some(State::Users(users)) => users.has_leftovers(),
             _ => false,
         }
@@ -264,7 +264,7 @@ impl Model {
     /// A key that still waits for its deadline.
     #[must_use]
     pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
-        self.shards.values().find_map(|past| match &past.state {
+        self.shards.values().find_map(|history| match &history.state {
             State::Users(users) => users.keys_with_deadlines().find(|key| is_judged(key)),
             State::Meta(_) => None,
         })
@@ -274,8 +274,8 @@ impl Model {
     #[must_use]
     pub fn deadlines(&self) -> Vec<Deadline<'_>> {
         let mut deadlines = Vec::new();
-        for past in self.shards.values() {
-            if let State::Users(users) = &past.state {
+        for history in self.shards.values() {
+            if let State::Users(users) = &history.state {
                 deadlines.extend(users.deadlines());
             }
         }
@@ -285,7 +285,7 @@ impl Model {
     /// Describes a lock that is held or listed.
     #[must_use]
     pub fn leftover_lock(&self) -> Option<String> {
-        self.shards.values().find_map(|past| match &past.state {
+        self.shards.values().find_map(|history| match &history.state {
             State::Users(users) => users.leftover_lock(),
             State::Meta(_) => None,
         })
@@ -294,7 +294,7 @@ impl Model {
     /// For each split, the greatest size that its shard had with the arc that was cut.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
-        let sizes = self.shards.values().flat_map(|past| match &past.state {
+        let sizes = self.shards.values().flat_map(|history| match &history.state {
             State::Users(users) => &users.sizes_at_splits[..],
             State::Meta(_) => &[],
         });
@@ -345,8 +345,8 @@ impl Model {
     /// The state of a shard of users' keys at an index, if the index is committed.
     #[must_use]
     pub fn state_at(&self, shard: ShardId, index: LogIndex) -> Option<EarlierState> {
-        let past = self.shards.get(&shard).filter(|past| past.digest_at(index).is_some())?;
-        match &past.state {
+        let history = self.shards.get(&shard).filter(|history| history.digest_at(index).is_some())?;
+        match &history.state {
             State::Users(users) => Some(users.state_at(index)),
             State::Meta(_) => None,
         }
@@ -355,10 +355,10 @@ impl Model {
     /// The digests of all states so far.
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
-        let of_shard = |(shard, past): (&ShardId, &ShardHistory)| {
+        let of_shard = |(shard, history): (&ShardId, &ShardHistory)| {
             let shard = *shard;
-            let indexes = (past.first.0..).map(LogIndex);
-            let digests = indexes.zip(past.digests.clone());
+            let indexes = (history.first.0..).map(LogIndex);
+            let digests = indexes.zip(history.digests.clone());
             digests.map(move |(index, digest)| ((shard, index), digest)).collect::<Vec<_>>()
         };
         self.shards.iter().flat_map(of_shard).collect()
@@ -406,14 +406,14 @@ impl Model {
                 model.state.summary()
             )),
             None => {
-                self.early.entry((place.shard, index)).or_default().push((place, digest));
+                self.early_digests.entry((place.shard, index)).or_default().push((place, digest));
                 Ok(())
             }
         }
     }
 
     fn check_early_digests(&mut self, shard: ShardId, index: LogIndex) -> Result<(), String> {
-        let told = self.early.remove(&(shard, index)).unwrap_or_default();
+        let told = self.early_digests.remove(&(shard, index)).unwrap_or_default();
         told.into_iter().try_for_each(|(place, digest)| self.check_digest(place, index, digest))
     }
 }

@@ -35,11 +35,11 @@ pub(super) enum SessionLookup {
 #[derive(Clone, Debug)]
 struct Session {
     owner: UserId,
-    used: CommandPosition,
+    last_used: CommandPosition,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
     /// The record that the sum contains; empty if it contains none.
-    counted: Vec<u8>,
+    summed_record: Vec<u8>,
 }
 
 impl Session {
@@ -59,20 +59,21 @@ pub(super) struct Sessions {
     bytes: usize,
     changed: BTreeSet<SessionId>,
     /// The records of forgotten sessions that the sum still contains.
-    gone: Vec<(SessionId, Vec<u8>)>,
+    evicted_records: Vec<(SessionId, Vec<u8>)>,
 }
 
 impl Sessions {
     pub(super) fn new(bounds: SessionBounds) -> Self {
-        Self { bounds, sessions: BTreeMap::new(), bytes: 0, changed: BTreeSet::new(), gone: Vec::new() }
+        Self { bounds, sessions: BTreeMap::new(), bytes: 0, changed: BTreeSet::new(), evicted_records: Vec::new() }
     }
 
     pub(super) fn count(&self) -> usize {
         self.sessions.len()
     }
 
-    pub(super) fn open(&mut self, id: SessionId, used: CommandPosition, owner: UserId) {
-        let session = Session { owner, used, floor: Sequence(0), outcomes: BTreeMap::new(), counted: Vec::new() };
+    pub(super) fn open(&mut self, id: SessionId, last_used: CommandPosition, owner: UserId) {
+        let session =
+            Session { owner, last_used, floor: Sequence(0), outcomes: BTreeMap::new(), summed_record: Vec::new() };
         self.sessions.insert(id, session);
         self.bytes += SESSION_BYTES + owner_of(owner).len();
         self.changed.insert(id);
@@ -84,7 +85,7 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
             return SessionLookup::Cached(CommandOutcome::SessionExpired);
         };
-        session.used = at;
+        session.last_used = at;
         self.changed.insert(stamp.session);
         let remembered = session.outcomes.get(&stamp.sequence).cloned();
         self.bytes -= session.raise_floor(stamp.floor);
@@ -142,7 +143,7 @@ impl Sessions {
         while self.bytes > self.bounds.bytes_max {
             let holds_entries = |session: &Session| session.outcomes.values().any(|outcome| entry_bytes(outcome) > 0);
             let with_entries = self.sessions.iter_mut().filter(|(_, session)| holds_entries(session));
-            let Some((id, session)) = with_entries.min_by_key(|(_, session)| session.used) else {
+            let Some((id, session)) = with_entries.min_by_key(|(_, session)| session.last_used) else {
                 self.evict();
                 continue;
             };
@@ -165,7 +166,7 @@ impl Sessions {
 
     /// Forgets the session that was not used for the longest time.
     fn evict(&mut self) {
-        let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used);
+        let oldest = self.sessions.iter().min_by_key(|(_, session)| session.last_used);
         self.remove(*oldest.expect("what is over its bound is not empty").0);
     }
 
@@ -174,7 +175,7 @@ impl Sessions {
         self.bytes -=
             SESSION_BYTES + owner_of(session.owner).len() + session.outcomes.values().map(bytes_of).sum::<usize>();
         self.changed.remove(&id);
-        self.gone.push((id, session.counted));
+        self.evicted_records.push((id, session.summed_record));
     }
 
     /// The records of all sessions as they are now.
@@ -185,22 +186,22 @@ impl Sessions {
     /// The same sessions for a shard that is split off. Its sum has none of them yet.
     pub(super) fn split_off(&self) -> Self {
         let uncounted =
-            |(id, session): (&SessionId, &Session)| (*id, Session { counted: Vec::new(), ..session.clone() });
+            |(id, session): (&SessionId, &Session)| (*id, Session { summed_record: Vec::new(), ..session.clone() });
         let sessions: BTreeMap<_, _> = self.sessions.iter().map(uncounted).collect();
         let changed = sessions.keys().copied().collect();
-        Self { bounds: self.bounds, sessions, bytes: self.bytes, changed, gone: Vec::new() }
+        Self { bounds: self.bounds, sessions, bytes: self.bytes, changed, evicted_records: Vec::new() }
     }
 
     /// Updates the sum with the changes since the last call.
     pub(super) fn count_changes(&mut self, sum: &mut RecordSum) {
-        for (id, counted) in self.gone.drain(..).filter(|(_, counted)| !counted.is_empty()) {
+        for (id, counted) in self.evicted_records.drain(..).filter(|(_, counted)| !counted.is_empty()) {
             sum.subtract(&session_key(id), &counted);
         }
         for id in std::mem::take(&mut self.changed) {
             let session = self.sessions.get_mut(&id).expect("a session that goes is no longer among the changed");
             let record = record_of(session);
             sum.add(&session_key(id), &record);
-            let before = std::mem::replace(&mut session.counted, record);
+            let before = std::mem::replace(&mut session.summed_record, record);
             if !before.is_empty() {
                 sum.subtract(&session_key(id), &before);
             }
@@ -294,8 +295,8 @@ fn topic_record(result: &TopicResult) -> Vec<u8> {
 /// The record of a session, as a checkpoint holds it.
 fn record_of(session: &Session) -> Vec<u8> {
     let mut out = Vec::new();
-    put_u64(&mut out, session.used.0.0);
-    put_u32(&mut out, session.used.1);
+    put_u64(&mut out, session.last_used.0.0);
+    put_u32(&mut out, session.last_used.1);
     put_u64(&mut out, session.floor.0);
     put_u32(&mut out, u32::try_from(session.outcomes.len()).expect("at most 1,024 are open"));
     for (sequence, outcome) in &session.outcomes {

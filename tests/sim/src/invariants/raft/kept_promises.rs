@@ -17,7 +17,7 @@ use crate::invariants::facts::{Fact, ReplicaLocation};
 /// The promises of each replica.
 #[derive(Debug, Default)]
 pub struct KeptPromises {
-    said: BTreeMap<ReplicaLocation, PromisedState>,
+    promises: BTreeMap<ReplicaLocation, PromisedState>,
     votes: BTreeMap<(ReplicaLocation, Term), ReplicaId>,
     removed: BTreeSet<ReplicaLocation>,
 }
@@ -42,7 +42,7 @@ impl KeptPromises {
             Fact::Started { place, .. } if self.removed.contains(place) => {
                 Some(format!("{place} comes back, though it was removed"))
             }
-            Fact::NotFound { place } if self.said.get(place).is_some_and(|said| said.term > Term(0)) => {
+            Fact::NotFound { place } if self.promises.get(place).is_some_and(|said| said.term > Term(0)) => {
                 Some(format!("{place} is gone, though it has sent promises"))
             }
             Fact::Removed { place } => {
@@ -61,7 +61,7 @@ impl KeptPromises {
                 // The entry is new or already there. If it replaces another one, all entries behind that are gone too.
                 // The disk is certain to hold the new entry only when the next promise is sent.
                 self.lower_accepted(*place, LogIndex(entry.index.0.saturating_sub(1)));
-                let said = self.said.entry(*place).or_default();
+                let said = self.promises.entry(*place).or_default();
                 said.appended = said.appended.max(entry.term);
                 None
             }
@@ -78,7 +78,7 @@ impl KeptPromises {
         vote: Option<ReplicaId>,
         accepted: Option<LogIndex>,
     ) -> Option<String> {
-        let said = self.said.entry(place).or_default();
+        let said = self.promises.entry(place).or_default();
         if term < said.term {
             return Some(format!("{place} speaks in term {term} after it spoke in term {}", said.term));
         }
@@ -100,7 +100,7 @@ impl KeptPromises {
         vote: Option<ReplicaId>,
         last: LogIndex,
     ) -> Option<String> {
-        let said = self.said.get(&place)?;
+        let said = self.promises.get(&place)?;
         if term < said.term {
             return Some(format!("{place} comes back in term {term}, having spoken in term {}", said.term));
         }
@@ -113,7 +113,7 @@ impl KeptPromises {
     }
 
     fn lower_accepted(&mut self, place: ReplicaLocation, index: LogIndex) {
-        if let Some(said) = self.said.get_mut(&place) {
+        if let Some(said) = self.promises.get_mut(&place) {
             said.accepted = said.accepted.min(index);
         }
     }

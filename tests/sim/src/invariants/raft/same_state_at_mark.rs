@@ -86,8 +86,8 @@ impl SameStateAtMark {
 
     /// Whether this holds for a majority of the voters at an index, or of those at any time since. A mark is judged by
     /// the configuration in force at that moment.
-    fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
-        self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&is_such))
+    fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, predicate: impl Fn(ReplicaId) -> bool) -> bool {
+        self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&predicate))
     }
 
     fn holders(&self, place: ReplicaLocation, index: LogIndex) -> BTreeMap<Digest, BTreeSet<ReplicaId>> {

@@ -34,7 +34,7 @@ struct Disk {
     /// The last index of its log.
     last: LogIndex,
     /// The index up to which the replica has a state instead of entries.
-    stands: LogIndex,
+    boundary_index: LogIndex,
 }
 
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ impl SyncChecker {
                 let initial_shard = || Shard { committed: boundary.0, ..Shard::default() };
                 self.shards.entry(place.shard).or_insert_with(initial_shard);
                 let last = entries.last().map_or(boundary.0, |entry| entry.index);
-                let disk = Disk { term: *term, vote: *vote, last, stands: boundary.0 };
+                let disk = Disk { term: *term, vote: *vote, last, boundary_index: boundary.0 };
                 self.replicas.insert(*place, disk);
                 entries.iter().for_each(|entry| self.record_holder(*place, entry.index, entry.term));
                 None
@@ -88,7 +88,7 @@ impl SyncChecker {
                 self.record_holder(place, *index, *term);
             }
             SyncedRecord::Boundary { index } => {
-                disk.stands = disk.stands.max(*index);
+                disk.boundary_index = disk.boundary_index.max(*index);
                 disk.last = *index;
             }
             SyncedRecord::HardState { term, vote } => (disk.term, disk.vote) = (*term, *vote),
@@ -126,7 +126,7 @@ impl SyncChecker {
         // entries are written. It can't count: a later leader without these entries was elected by a majority that will
         // never hold them.
         let accepted = accepted.filter(|_| term >= disk.term)?;
-        (accepted > disk.last.max(disk.stands))
+        (accepted > disk.last.max(disk.boundary_index))
             .then(|| format!("{place} says to hold its log up to {accepted}, and its disk has it up to {}", disk.last))
     }
 
@@ -137,7 +137,8 @@ impl SyncChecker {
             return None;
         }
 
-        let is_of_shard = |place: &ReplicaLocation, disk: &Disk| place.shard == shard_id && disk.stands >= index;
+        let is_of_shard =
+            |place: &ReplicaLocation, disk: &Disk| place.shard == shard_id && disk.boundary_index >= index;
         let stand =
             self.replicas.iter().filter(|(place, disk)| is_of_shard(place, disk)).map(|(place, _)| place.replica);
         let stand: Vec<ReplicaId> = stand.collect();

@@ -35,17 +35,19 @@ impl BoundedAge {
                 }
                 Ok(())
             }
-            Fact::AnsweredStaleRead { place, asked_micros_max: Some(asked), told_micros, .. }
-                if told_micros.is_none_or(|told| told > *asked) =>
+            Fact::AnsweredStaleRead { place, requested_age_micros_max: Some(asked), reported_age_micros, .. }
+                if reported_age_micros.is_none_or(|told| told > *asked) =>
             {
-                violation(format!("{place} was asked for at most {asked} us and answered with {told_micros:?}"))
+                violation(format!("{place} was asked for at most {asked} us and answered with {reported_age_micros:?}"))
             }
-            Fact::AnsweredStaleRead { place, at: read, current_at_micros: Some(since), told_micros, .. } => {
+            Fact::AnsweredStaleRead {
+                place, at: read, current_at_micros: Some(since), reported_age_micros, ..
+            } => {
                 let known = self.acknowledged.get(&place.shard).map_or(&[][..], Vec::as_slice);
                 let before = known.partition_point(|(micros, _)| micros < since);
                 match known[..before].last() {
                     Some((micros, revision)) if read < revision => violation(format!(
-                        "{place} answered from revision {read} with an age of {told_micros:?} us, which reaches back to \
+                        "{place} answered from revision {read} with an age of {reported_age_micros:?} us, which reaches back to \
                          {since} us; revision {revision} was acknowledged at {micros} us"
                     )),
                     _ => Ok(()),
@@ -74,8 +76,8 @@ mod tests {
         Fact::AnsweredStaleRead {
             place: place(2),
             at: Revision(at),
-            asked_micros_max: asked,
-            told_micros: told,
+            requested_age_micros_max: asked,
+            reported_age_micros: told,
             current_at_micros: since,
         }
     }

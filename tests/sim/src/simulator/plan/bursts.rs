@@ -107,7 +107,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bursts {
     /// The average number of bursts of each kind in a simulated minute.
-    pub often: [f64; KINDS],
+    pub per_minute: [f64; KINDS],
     /// The average length of a burst, in microseconds.
     pub lasts_micros: u64,
 }
@@ -121,26 +121,26 @@ impl Bursts {
         }
 
         let mut lasts_micros = 0;
-        let often = ALL.map(|(burst, _, often)| {
+        let per_minute = ALL.map(|(burst, _, per_minute)| {
             if burst as usize == KINDS_BEFORE_LENGTH {
                 lasts_micros = [300_000, 2_000_000, 8_000_000][rng.usize(..3)];
             }
             let chosen = rng.u32(..4) == 0;
-            let often = often * (0.3 + 1.4 * rng.f64());
-            if chosen && (nodes > 1 || !burst.needs_peers()) { often } else { 0.0 }
+            let per_minute = per_minute * (0.3 + 1.4 * rng.f64());
+            if chosen && (nodes > 1 || !burst.needs_peers()) { per_minute } else { 0.0 }
         });
-        Self { often, lasts_micros }
+        Self { per_minute, lasts_micros }
     }
 
     /// The name of each kind, with its average number in a simulated minute.
     pub fn kinds(&self) -> impl Iterator<Item = (&'static str, f64)> {
-        ALL.into_iter().zip(self.often).map(|((_, name, _), often)| (name, often))
+        ALL.into_iter().zip(self.per_minute).map(|((_, name, _), per_minute)| (name, per_minute))
     }
 
     /// Whether clocks may run at half their rate.
     #[must_use]
     pub fn change_rates(&self) -> bool {
-        self.often[Burst::ClockRate as usize] > 0.0
+        self.per_minute[Burst::ClockRate as usize] > 0.0
     }
 }
 
@@ -176,11 +176,11 @@ mod tests {
         }
         let plans = || (1..400).map(|seed| Plan::draw(seed, Options::default()).bursts);
         for (burst, ..) in ALL {
-            assert!(plans().any(|bursts| bursts.often[burst as usize] > 0.0), "{burst:?}");
+            assert!(plans().any(|bursts| bursts.per_minute[burst as usize] > 0.0), "{burst:?}");
         }
-        let calm = plans().filter(|bursts| bursts.often.iter().all(|often| *often == 0.0)).count();
+        let calm = plans().filter(|bursts| bursts.per_minute.iter().all(|per_minute| *per_minute == 0.0)).count();
         assert!((150..300).contains(&calm), "{calm} of 399 seeds have none");
         let light = Plan::draw(1, Options { light: true, ..Options::default() });
-        assert!(light.bursts.often.iter().all(|often| *often == 0.0));
+        assert!(light.bursts.per_minute.iter().all(|per_minute| *per_minute == 0.0));
     }
 }

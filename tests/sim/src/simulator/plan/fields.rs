@@ -106,7 +106,7 @@ impl Plan {
         // Seed files call bursts `storms`.
         visit("storms.lasts_micros", &mut self.bursts.lasts_micros);
         let names: Vec<_> = self.bursts.kinds().map(|(name, _)| name).collect();
-        for (name, often) in names.into_iter().zip(&mut self.bursts.often) {
+        for (name, often) in names.into_iter().zip(&mut self.bursts.per_minute) {
             visit(&format!("storms.{name}"), often);
         }
     }

@@ -64,11 +64,11 @@ pub struct Counts {
     /// Leaders lost together with the writes that they had just acknowledged.
     pub losses: u64,
     /// Periods drawn in which a leader should not hear that it is deposed.
-    pub unaware_drawn: u64,
+    pub stale_leaders_drawn: u64,
     /// Leaders that were kept from hearing it.
-    pub unaware: u64,
+    pub stale_leaders: u64,
     /// Those among them that still led in their term when another node led in a newer one.
-    pub unaware_deposed: u64,
+    pub stale_leaders_deposed: u64,
     /// Nodes asked to stop, which transfer their leaderships first.
     pub asked_to_stop: u64,
     /// Nodes that stayed away in the quiet phase until the others had served everything.
@@ -88,15 +88,15 @@ pub struct Counts {
     /// Whole disks that were lost.
     pub wiped: u64,
     /// Disks that were replaced by an older copy.
-    pub put_back: u64,
+    pub disk_rollbacks: u64,
     /// Starts with wrong settings.
-    pub started_otherwise: u64,
+    pub misconfigured_starts: u64,
     /// Nodes that ended by themselves and gave a reason.
-    pub ended_by_themselves: u64,
+    pub self_terminations: u64,
     /// Nodes that got the newest build in place of an older one.
     pub upgraded: u64,
     /// Nodes that went back to the older build.
-    pub went_back: u64,
+    pub downgraded: u64,
     /// Starts of the older build on a directory that a newer one had written.
     pub builds_refused: u64,
     /// Machines that joined.
@@ -141,12 +141,12 @@ impl Counts {
         let of_disks = disk_faults::names().map(|name| (name, self.disk_faults.get(name).copied().unwrap_or(0)));
         let others = [
             ("asked-to-stop", self.asked_to_stop),
-            ("build-back", self.went_back),
+            ("build-back", self.downgraded),
             ("build-new", self.upgraded),
             ("disk-lost", self.wiped),
-            ("disk-put-back", self.put_back),
+            ("disk-put-back", self.disk_rollbacks),
             ("leader-lost", self.losses),
-            ("leader-unaware", self.unaware),
+            ("leader-unaware", self.stale_leaders),
             ("merge-full", self.disk_full_compactions),
             ("node-drained", self.drained),
             ("node-joins", self.joined),
@@ -154,7 +154,7 @@ impl Counts {
             ("replicas-moved", self.moves),
             ("shard-split", self.splits),
             ("rotten-again", self.refetched),
-            ("started-otherwise", self.started_otherwise),
+            ("started-otherwise", self.misconfigured_starts),
             ("state-differs", self.diverged),
             ("stays-away", self.away),
             ("stream-cut", self.streams_cut),
@@ -218,9 +218,9 @@ impl fmt::Display for Report {
                 "  founding: {} messages, {} disks lost, {} put back, {} starts with other settings, {} nodes ended by themselves",
                 counts.bootstrap_messages,
                 counts.wiped,
-                counts.put_back,
-                counts.started_otherwise,
-                counts.ended_by_themselves
+                counts.disk_rollbacks,
+                counts.misconfigured_starts,
+                counts.self_terminations
             )?;
         }
 
@@ -242,15 +242,15 @@ impl fmt::Display for Report {
         if counts.losses > 0 {
             writeln!(f, "  {} leaders lost with what they had just acknowledged", counts.losses)?;
         }
-        if counts.unaware > 0 {
-            let unaware = counts.unaware;
-            let deposed = counts.unaware_deposed;
+        if counts.stale_leaders > 0 {
+            let unaware = counts.stale_leaders;
+            let deposed = counts.stale_leaders_deposed;
             writeln!(f, "  {unaware} leaders kept from hearing of others, {deposed} of them deposed meanwhile")?;
         }
 
-        if counts.upgraded + counts.went_back > 0 {
+        if counts.upgraded + counts.downgraded > 0 {
             let new = counts.upgraded;
-            let back = counts.went_back;
+            let back = counts.downgraded;
             let refused = counts.builds_refused;
             writeln!(f, "  {new} nodes upgraded, {back} back, {refused} of these refused by their directory")?;
         }

@@ -69,7 +69,7 @@ pub fn enumerate(nodes: u64) -> Vec<Outcome> {
 #[must_use]
 pub fn place(nodes: u64, place: FaultPlacement) -> Outcome {
     let mut world = run(nodes, Some(place));
-    let was_reached = world.place.is_none()
+    let was_reached = world.fault_placement.is_none()
         && world.machines.iter().all(|machine| machine.member.as_ref().is_none_or(|member| member.countdown.is_none()));
     let away = world.machines.iter().enumerate().filter(|(_, machine)| machine.refused.is_some());
     let away = away.map(|(node, _)| node).collect();
@@ -98,7 +98,7 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
             member.countdown = Some(number);
             member.cut = cut;
         }
-        other => world.place = other,
+        other => world.fault_placement = other,
     }
 
     world.run_until(world.plan.faults_micros);
@@ -110,11 +110,11 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
 impl World {
     /// Injects the planned fault, if the founding message that is about to be handled is its step.
     pub(crate) fn inject_bootstrap_fault_if_due(&mut self) {
-        let Some(place) = self.place else { return };
+        let Some(place) = self.fault_placement else { return };
         if place.step != Step::Message(self.counts.bootstrap_messages) {
             return;
         }
-        self.place = None;
+        self.fault_placement = None;
         let node = place.node;
         self.trace.log(self.now, || format!("PLACE {place:?}"));
         match place.what {

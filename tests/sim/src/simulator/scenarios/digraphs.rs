@@ -24,7 +24,7 @@ const fn link(from: usize, to: usize) -> usize {
 
 impl Digraph {
     /// The network with all links.
-    pub const WHOLE: Self = Self((1 << LINKS) - 1);
+    pub const COMPLETE: Self = Self((1 << LINKS) - 1);
 
     /// Whether messages get from one node to another.
     #[must_use]
@@ -87,7 +87,7 @@ impl Digraph {
 
     /// The links that the network lacks.
     pub fn cuts(self) -> impl Iterator<Item = (usize, usize)> {
-        Self(!self.0 & Self::WHOLE.0).links()
+        Self(!self.0 & Self::COMPLETE.0).links()
     }
 }
 
@@ -136,7 +136,7 @@ pub fn all() -> Vec<Digraph> {
 
 fn links_renamed(names: [usize; NODES]) -> [u8; LINKS] {
     let mut renamed = [0; LINKS];
-    for (from, to) in Digraph::WHOLE.links() {
+    for (from, to) in Digraph::COMPLETE.links() {
         renamed[link(from, to)] = link(names[from], names[to]) as u8;
     }
     renamed
@@ -164,7 +164,7 @@ mod tests {
     fn there_are_9608_kinds_and_none_is_another_renamed() {
         let kinds = all();
         assert_eq!(kinds.len(), 9_608);
-        assert_eq!((kinds[0], kinds[9_607]), (Digraph(0), Digraph::WHOLE));
+        assert_eq!((kinds[0], kinds[9_607]), (Digraph(0), Digraph::COMPLETE));
         for kind in kinds.iter().step_by(97) {
             for names in permutations() {
                 assert!(kind.renamed(names) >= *kind, "{kind} has a lesser name");

@@ -13,7 +13,7 @@
 //!
 //! The machines are slow on purpose, so that ten times their capacity can be simulated. An input costs
 //! [`INPUT_MICROS`], about fifty times as much as on a real machine. The bounds that count inputs are lower by the same
-//! factor ([`SLOWER`]), so that a full queue takes as long to process as on a real node.
+//! factor ([`SLOWDOWN_FACTOR`]), so that a full queue takes as long to process as on a real node.
 //!
 //! *Left out*: the cost of a refusal in gRPC (a refusal at the inbox is assumed to cost a hundredth of an input);
 //! unfair clients; connections and memory of the shell; a slow disk as the bottleneck, which is the node's thread here.
@@ -27,7 +27,7 @@ use crate::simulator::{
 };
 
 /// How many times slower the simulated machine is than a real one.
-pub const SLOWER: u64 = 50;
+pub const SLOWDOWN_FACTOR: u64 = 50;
 /// The cost of an input of a turn.
 pub const INPUT_MICROS: u64 = 500;
 /// The cost of a refusal at the inbox.
@@ -35,13 +35,13 @@ const REFUSE_MICROS: u64 = INPUT_MICROS / 100;
 /// The loads that are tried to find the peak, in operations a second.
 const LOADS: [u64; 6] = [500, 1_000, 2_000, 3_000, 4_000, 6_000];
 /// The overload as a multiple of the peak's goodput.
-const TIMES: u64 = 10;
+const OVERLOAD_FACTOR: u64 = 10;
 /// The least share of the peak's goodput that must remain, in percent.
 const GOODPUT_PERCENT_MIN: u64 = 90;
 /// The load runs for this long before anything is counted, so that sessions are open and queues filled.
 const WARM_UP_MICROS: u64 = 2_500_000;
 /// How often the queues are checked.
-const LOOK_MICROS: u64 = 10_000;
+const POLL_MICROS: u64 = 10_000;
 
 /// The highest fill of each queue, on any node or shard.
 #[derive(Clone, Copy, Debug, Default)]
@@ -121,7 +121,7 @@ pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
         }
     }
     let peak = search.iter().max_by_key(|measured| measured.goodput).expect("a load was offered").clone();
-    let overload = measure_load(seed, (TIMES * peak.goodput).max(1), secs);
+    let overload = measure_load(seed, (OVERLOAD_FACTOR * peak.goodput).max(1), secs);
     OverloadReport { search, peak, overload }
 }
 
@@ -143,8 +143,8 @@ fn measure_load(seed: u64, offered: u64, secs: u64) -> LoadMeasurement {
     world.run_until(WARM_UP_MICROS);
     let before = (succeeded(&world), world.counts.elections, world.counts.attempts);
     let mut queues = QueueDepths::default();
-    for _ in 0..secs * 1_000_000 / LOOK_MICROS {
-        world.run_until(world.now + LOOK_MICROS);
+    for _ in 0..secs * 1_000_000 / POLL_MICROS {
+        world.run_until(world.now + POLL_MICROS);
         sample_queues(&world, &mut queues);
     }
     let goodput = (succeeded(&world) - before.0) / secs;
@@ -204,7 +204,7 @@ fn exceeded_bound(seen: &QueueDepths, bounds: &QueueDepths) -> Option<String> {
 fn plan(seed: u64, operations_per_second: u64) -> Plan {
     let light = Plan::draw(seed, Options { light: true, ..Options::default() });
     let real = Limits::default();
-    let slower = SLOWER as usize;
+    let slower = SLOWDOWN_FACTOR as usize;
 
     Plan {
         shards: 3,

@@ -57,11 +57,11 @@ const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryStats {
     /// Shards of which nothing was left.
-    pub anew: usize,
+    pub recreated: usize,
     /// Shards that lost committed entries.
-    pub shortened: usize,
+    pub truncated: usize,
     /// Shards that kept all of them.
-    pub whole: usize,
+    pub intact: usize,
     /// Recoveries that were interrupted.
     pub interrupted: u32,
 }
@@ -71,9 +71,9 @@ impl RecoveryStats {
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
-            anew: self.anew + other.anew,
-            shortened: self.shortened + other.shortened,
-            whole: self.whole + other.whole,
+            recreated: self.recreated + other.recreated,
+            truncated: self.truncated + other.truncated,
+            intact: self.intact + other.intact,
             interrupted: self.interrupted + other.interrupted,
         }
     }
@@ -405,7 +405,7 @@ impl World {
             });
             match &kept.left {
                 Left::Nothing => {
-                    told.anew += 1;
+                    told.recreated += 1;
                     let first = recovery.first_state(kept);
                     model.begin(kept.shard, first, self.plan.settings.session_bounds);
                 }
@@ -415,7 +415,7 @@ impl World {
                         kept.shard
                     ));
                 }
-                _ => *(if is_whole { &mut told.whole } else { &mut told.shortened }) += 1,
+                _ => *(if is_whole { &mut told.intact } else { &mut told.truncated }) += 1,
             }
 
             let early = committed.iter().filter(|entry| entry.index <= found.boundary.index);

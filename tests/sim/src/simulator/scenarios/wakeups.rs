@@ -42,12 +42,12 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// So many seeds in a row play each scenario once.
-pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 const NODES: u64 = 3;
 const ROUNDS: u64 = 40;
 /// After so many ticks a new cluster has its level, and replicas have forgotten their last callers.
-const REST_TICKS: u64 = 90;
+const IDLE_TICKS: u64 = 90;
 const DEADLINE_MILLIS: u64 = 10_000;
 /// The watched keys. Some are prefixes of others.
 const KEYS: [&str; 5] = ["a", "a/1", "a/2", "ab", "c"];
@@ -55,7 +55,7 @@ const KEYS: [&str; 5] = ["a", "a/1", "a/2", "ab", "c"];
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, mut trace: Trace) -> ScenarioOutcome {
-    let (name, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let (name, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
     let mut run = Run::start(seed);
 
     let failure = (0..ROUNDS).find_map(|round| {
@@ -182,14 +182,14 @@ impl Run {
         cluster.connect_all();
 
         let mut run = Self { cluster, rng: Rng::with_seed(seed) };
-        run.tick(REST_TICKS);
+        run.tick(IDLE_TICKS);
         run
     }
 
     /// Plays the time before a caller comes, and returns the node that it will call.
     fn draw_past(&mut self) -> NodeId {
         let node = self.draw_node();
-        let ticks = if self.rng.bool() { REST_TICKS } else { self.rng.u64(..REST_TICKS) };
+        let ticks = if self.rng.bool() { IDLE_TICKS } else { self.rng.u64(..IDLE_TICKS) };
         self.tick(ticks);
 
         // After this read a follower has a recent proof, although the leader does not know it to be watched.
@@ -207,7 +207,7 @@ impl Run {
     fn draw_interlude(&mut self) {
         self.release_in_turn();
         if self.rng.u32(..3) == 0 {
-            let ticks = self.rng.u64(..REST_TICKS);
+            let ticks = self.rng.u64(..IDLE_TICKS);
             self.tick(ticks);
         }
         if self.rng.u32(..3) == 0 {

@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
-const LOOK_MICROS: u64 = 200_000;
+const POLL_MICROS: u64 = 200_000;
 /// An operator gives a cut up when no replica has done a step for so many microseconds.
 const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 
@@ -66,7 +66,7 @@ pub(crate) struct Backups {
     last_began: u64,
     last_error: Option<Error>,
     /// The shards of the last backup that was judged, and the model's state at its cut.
-    last_judged: Option<(Vec<BackupShard>, ExpectedContents)>,
+    last_checked: Option<(Vec<BackupShard>, ExpectedContents)>,
 }
 
 #[derive(Debug)]
@@ -157,7 +157,7 @@ impl Backups {
             store,
             last_began: 0,
             last_error: None,
-            last_judged: None,
+            last_checked: None,
         }
     }
 
@@ -233,7 +233,7 @@ impl World {
                 self.ask_as(id, node, call.shard, Operation::Backup(Box::new(BackupRequest::Step(cut, call.step))));
             }
             BackupEvent::Poll(id, Some((node, start))) if self.backups.awaits(id) && self.is_current(node, start) => {
-                self.queue.push(self.now + LOOK_MICROS, Event::Backup(event));
+                self.queue.push(self.now + POLL_MICROS, Event::Backup(event));
             }
             BackupEvent::Poll(id, _) => self.backup_answered(id, Err(Error::unknown(ErrorKind::Timeout, "no answer"))),
         }
@@ -280,7 +280,7 @@ impl World {
                 _ if matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
                 // Distance is no fault, and so it stays.
                 _ if self.quiet => (delay_max, arrive),
-                0 => (LOOK_MICROS, BackupEvent::Poll(id, None)),
+                0 => (POLL_MICROS, BackupEvent::Poll(id, None)),
                 _ if late_shard.is_some() => (lopsided_delay(call, late_shard, rng), arrive),
                 1..=10 => (rng.u64(..=10 * delay_max), arrive),
                 _ => (rng.u64(..=delay_max), arrive),
@@ -349,13 +349,13 @@ impl World {
         let contents = self.check_marks(backup, &entries.into_iter().collect())?;
 
         self.check_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
-        self.backups.last_judged = Some((shards, contents));
+        self.backups.last_checked = Some((shards, contents));
         Ok(())
     }
 
     /// Judges the differences between the last backup and this one: of all keys, and of those with one first byte.
     fn check_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
-        let Some((parents, earlier)) = &self.backups.last_judged else { return Ok(()) };
+        let Some((parents, earlier)) = &self.backups.last_checked else { return Ok(()) };
         let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
         // With two operators, a backup from before a split can end after one from behind it.
         let Some(pairs) = pairs.collect::<Option<Vec<_>>>() else { return Ok(()) };

@@ -37,9 +37,9 @@ impl<E> Queue<E> {
     }
 
     /// Schedules an event that happens at random, on average `often` times a simulated minute; never if that is 0.
-    pub fn push_at_random_time(&mut self, now: u64, rng: &mut Rng, often: f64, event: E) {
-        if often > 0.0 {
-            let after = random::exponential(rng, 60_000_000.0 / often);
+    pub fn push_at_random_time(&mut self, now: u64, rng: &mut Rng, per_minute: f64, event: E) {
+        if per_minute > 0.0 {
+            let after = random::exponential(rng, 60_000_000.0 / per_minute);
             self.push(now + after as u64 + 1, event);
         }
     }

@@ -185,11 +185,11 @@ pub struct World {
     pub(super) disk_injector: DiskInjector,
     pub(super) divergence: Divergence,
     pub(super) losses: LeaderLossInjector,
-    pub(super) unaware: StaleLeaderInjector,
+    pub(super) stale_leaders: StaleLeaderInjector,
     pub(super) direct_callers: DirectCallers,
     pub(super) disk_full_compactions: DiskFullCompactions,
     pub(super) refetches: Refetches,
-    pub(super) name_faults: DirectoryFaultInjector,
+    pub(super) directory_faults: DirectoryFaultInjector,
     pub(super) operator: Operator,
     /// Builds and members that change.
     pub(crate) membership: Membership,
@@ -222,7 +222,7 @@ pub struct World {
     /// Empty envelopes for reuse.
     pub(super) spare: Vec<Vec<PeerMessage>>,
     /// The newest map that each process of a node has pushed to each client.
-    pub(super) maps_told: BTreeMap<(usize, usize, u64), MapVersion>,
+    pub(super) maps_pushed: BTreeMap<(usize, usize, u64), MapVersion>,
     /// Draws the random choices of the founding.
     pub(super) bootstrap_rng: Rng,
     /// Draws when disks are copied and put back.
@@ -232,13 +232,13 @@ pub struct World {
     /// Damaged checkpoint files, by node; each explains one stop.
     pub(super) damaged_paths: BTreeSet<(usize, String)>,
     /// The last time at which a node with other settings than the rest was corrected.
-    pub(super) put_right_at: Option<u64>,
+    pub(super) settings_corrected_at: Option<u64>,
     /// The step of the founding at which a fault is to happen.
-    pub(super) place: Option<FaultPlacement>,
+    pub(super) fault_placement: Option<FaultPlacement>,
     /// The messages that a scenario has lost on their arrival.
     pub(super) mutes: Vec<Mute>,
     /// The operations that have ended, if a scenario judges their times.
-    pub(super) ended_calls: Option<Vec<CompletedCall>>,
+    pub(super) completed_calls: Option<Vec<CompletedCall>>,
 }
 
 impl World {
@@ -274,11 +274,11 @@ impl World {
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
             losses: LeaderLossInjector::new(&plan),
-            unaware: StaleLeaderInjector::new(&plan),
+            stale_leaders: StaleLeaderInjector::new(&plan),
             direct_callers: DirectCallers::default(),
             disk_full_compactions: DiskFullCompactions::new(&plan),
             refetches: Refetches::new(&plan),
-            name_faults: DirectoryFaultInjector::new(&plan),
+            directory_faults: DirectoryFaultInjector::new(&plan),
             operator: Operator::new(&plan),
             membership: Membership::new(&plan),
             away: BTreeSet::new(),
@@ -303,12 +303,12 @@ impl World {
             bootstrap_rng: plan.stream("founding faults"),
             copies_rng: plan.stream("older copies"),
             adopted: None,
-            maps_told: BTreeMap::new(),
+            maps_pushed: BTreeMap::new(),
             damaged_paths: BTreeSet::new(),
-            put_right_at: None,
-            place: None,
+            settings_corrected_at: None,
+            fault_placement: None,
             mutes: Vec::new(),
-            ended_calls: None,
+            completed_calls: None,
             plan,
         };
 

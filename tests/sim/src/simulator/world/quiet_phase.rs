@@ -16,13 +16,13 @@ use super::{World, cluster::machine::Machine};
 use crate::simulator::report::Report;
 
 /// How often the state of the cluster is examined, in simulated microseconds.
-const LOOK_MICROS: u64 = 100_000;
+const POLL_MICROS: u64 = 100_000;
 
 /// How long clients continue their work after the faults, in microseconds, so that the backlog is processed under load.
-const WORK_ON_MICROS: u64 = 2_000_000;
+const WORK_AFTER_FAULTS_MICROS: u64 = 2_000_000;
 
 /// The approximate size of a session with the outcomes of a few writes, for [`World::final_writer_count`].
-const SESSION_BYTES_ABOUT: usize = 300;
+const SESSION_BYTES_ESTIMATE: usize = 300;
 
 impl World {
     /// Ends all faults, and starts all nodes that may start.
@@ -61,7 +61,7 @@ impl World {
     /// Waits for each condition of health in turn. A condition that is not met in time fails the run.
     pub fn settle(&mut self) {
         let mut limit = self.now + self.plan.quiet_micros_max;
-        self.run_until(self.now + WORK_ON_MICROS);
+        self.run_until(self.now + WORK_AFTER_FAULTS_MICROS);
         self.closing = true;
 
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
@@ -130,7 +130,7 @@ impl World {
     /// each other's sessions and begin again and again, and no promise says that one of them succeeds.
     fn final_writer_count(&self) -> usize {
         let bounds = self.plan.settings.session_bounds;
-        let remembered = bounds.sessions_max.min(bounds.bytes_max / SESSION_BYTES_ABOUT);
+        let remembered = bounds.sessions_max.min(bounds.bytes_max / SESSION_BYTES_ESTIMATE);
         remembered.clamp(1, self.clients.len())
     }
 
@@ -143,16 +143,21 @@ impl World {
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
     }
 
-    pub(crate) fn wait_for(&mut self, limit: u64, property: &'static str, lacking: impl Fn(&Self) -> Option<String>) {
+    pub(crate) fn wait_for(
+        &mut self,
+        limit: u64,
+        property: &'static str,
+        unmet_condition: impl Fn(&Self) -> Option<String>,
+    ) {
         while self.failure.is_none() {
-            let Some(what) = lacking(self) else { return };
+            let Some(what) = unmet_condition(self) else { return };
             if self.now >= limit {
                 return self.fail(
                     property,
                     format!("{} s after the last fault: {what}", self.plan.quiet_micros_max / 1_000_000),
                 );
             }
-            self.run_until((self.now + LOOK_MICROS).min(limit));
+            self.run_until((self.now + POLL_MICROS).min(limit));
         }
     }
 
@@ -165,7 +170,7 @@ impl World {
                 return self.fail("in quiet, a state that was made to differ is found and replaced", what);
             }
             self.write_to_diverged_shards();
-            self.run_until((self.now + LOOK_MICROS).min(limit));
+            self.run_until((self.now + POLL_MICROS).min(limit));
         }
     }
 

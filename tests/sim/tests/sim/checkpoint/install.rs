@@ -89,14 +89,14 @@ pub(crate) fn send(
 ) -> Result<usize, GatherOutcome> {
     let staging = manifest.staging();
     receiver.worker.submit(CheckpointJob::Stage { replica: REPLICA, manifest: manifest.clone() });
-    let lacking = match receiver.run().pop() {
-        Some(CheckpointEvent::Staged { lacking, .. }) => lacking,
+    let missing = match receiver.run().pop() {
+        Some(CheckpointEvent::Staged { missing, .. }) => missing,
         Some(CheckpointEvent::StageFailed { reason, .. }) => return Err(GatherOutcome::Failed(reason)),
         Some(CheckpointEvent::DiskFailed { .. }) => return Err(GatherOutcome::DiskFailed),
         other => panic!("{other:?}"),
     };
 
-    for (file, offset) in &lacking {
+    for (file, offset) in &missing {
         let mut offset = *offset;
         while offset < manifest.files[*file as usize].bytes {
             let mut bytes = piece(sender, STREAM, *file, offset).to_vec();
@@ -114,7 +114,7 @@ pub(crate) fn send(
         }
     }
 
-    Ok(lacking.len())
+    Ok(missing.len())
 }
 
 impl Bench {
@@ -395,14 +395,14 @@ fn gather_some(sender: &mut Bench, receiver: &mut Bench, manifest: &Manifest, wh
     let replica = REPLICA;
     let staging = manifest.staging();
     receiver.worker.submit(CheckpointJob::Stage { replica, manifest: manifest.clone() });
-    let Some(CheckpointEvent::Staged { lacking, .. }) = receiver.run().pop() else { return None };
-    for (number, (file, offset)) in lacking.iter().copied().take(whole + 1).enumerate() {
+    let Some(CheckpointEvent::Staged { missing, .. }) = receiver.run().pop() else { return None };
+    for (number, (file, offset)) in missing.iter().copied().take(whole + 1).enumerate() {
         let bytes = piece(sender, STREAM, file, offset);
         let bytes = if number < whole { bytes } else { bytes.slice(..bytes.len() - 1) };
         receiver.worker.submit(CheckpointJob::WritePiece { replica, staging, file, offset, bytes });
         let Some(CheckpointEvent::PieceWritten { .. }) = receiver.run().pop() else { return None };
     }
-    Some(lacking)
+    Some(missing)
 }
 
 fn stagings(bench: &Bench) -> usize {
@@ -419,16 +419,16 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
 
     assert_eq!(gather_some(&mut sender, &mut receiver, &first, 3).unwrap().len(), 8);
     let left = first.files[3].bytes - 1;
-    let lacking = gather_some(&mut sender, &mut receiver, &first, 0).unwrap();
-    assert_eq!((lacking.len(), lacking[0]), (5, (3, left)), "it goes on in the middle of a file");
+    let missing = gather_some(&mut sender, &mut receiver, &first, 0).unwrap();
+    assert_eq!((missing.len(), missing[0]), (5, (3, left)), "it goes on in the middle of a file");
 
     sender.pin(first.index);
     sender.worker.submit(CheckpointJob::Release { stream: STREAM });
     sender.run();
     sender.write(&history, 9..=10);
     let second = offer(&mut sender, STREAM).unwrap();
-    let lacking = gather_some(&mut sender, &mut receiver, &second, 2).unwrap();
-    assert_eq!((lacking.len(), lacking[0]), (7, (3, left)), "two files more, and what they share is here");
+    let missing = gather_some(&mut sender, &mut receiver, &second, 2).unwrap();
+    assert_eq!((missing.len(), missing[0]), (7, (3, left)), "two files more, and what they share is here");
     assert_eq!(stagings(&receiver), 1, "what the first stream left alone is gone");
     receiver.take(&mut sender, &second);
 

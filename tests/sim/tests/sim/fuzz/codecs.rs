@@ -41,15 +41,15 @@ const BYTES_MAX: usize = 4 * 1024;
 const BATCH_BYTES_MAX: usize = BATCH_COMMANDS_MAX + 4 * 1024;
 /// The smallest command takes one byte, and a growing list holds one and a half times its commands. A batch has at most
 /// 16,384 commands, so that it never takes more than about 4 MiB.
-pub(crate) const COMMAND_TIMES: u64 = 2 * size_of::<Command>() as u64;
+pub(crate) const COMMAND_MEMORY_FACTOR: u64 = 2 * size_of::<Command>() as u64;
 /// The smallest row takes 4 bytes.
-pub(crate) const MAP_TIMES: u64 = size_of::<ShardRow>() as u64 / 4;
+pub(crate) const MAP_MEMORY_FACTOR: u64 = size_of::<ShardRow>() as u64 / 4;
 /// The smallest configuration in a footer takes 8 bytes. Its terms take less: 2 bytes become 16, and there are at most
 /// 4,096.
-pub(crate) const FOOTER_TIMES: u64 = size_of::<(LogIndex, Configuration)>() as u64 / 8;
+pub(crate) const FOOTER_MEMORY_FACTOR: u64 = size_of::<(LogIndex, Configuration)>() as u64 / 8;
 /// The smallest remembered outcome takes 17 bytes, and about 64 in a list; a growing list holds three times that. A
 /// session that a shard writes has at most 1,024 outcomes.
-pub(crate) const SESSION_TIMES: u64 = 3 * 64 / 17 + 1;
+pub(crate) const SESSION_MEMORY_FACTOR: u64 = 3 * 64 / 17 + 1;
 
 /// The size of a session includes its key.
 const SESSION_KEY_BYTES: usize = 9;
@@ -67,7 +67,7 @@ fn command() {
     let target = Target { name: "command", runs: sized(100_000), bytes_max: BATCH_BYTES_MAX, seeds };
     target.run(|input| {
         let data = Bytes::copy_from_slice(input);
-        match bounded(COMMAND_TIMES, input.len(), || decode_batch(&data).map(|commands| commands.len())) {
+        match bounded(COMMAND_MEMORY_FACTOR, input.len(), || decode_batch(&data).map(|commands| commands.len())) {
             Ok(count) => {
                 let commands = decode_batch(&data).unwrap();
                 assert!(count <= BATCH_COMMANDS_MAX, "a batch of {count} commands is taken");
@@ -92,7 +92,7 @@ fn shard_map() {
     let known = CheckedMap::new(map).unwrap();
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
-        let map = match bounded(MAP_TIMES, input.len(), || ShardMap::decode(bytes.clone())) {
+        let map = match bounded(MAP_MEMORY_FACTOR, input.len(), || ShardMap::decode(bytes.clone())) {
             Ok(map) => map,
             Err(error) => return error.to_string(),
         };
@@ -300,7 +300,7 @@ fn state() {
         let said = match mode % 4 {
             0 => {
                 let mut reader = Reader::new(bytes.clone());
-                bounded(FOOTER_TIMES, length, || decode_footer(&mut reader)).map(|footer| {
+                bounded(FOOTER_MEMORY_FACTOR, length, || decode_footer(&mut reader)).map(|footer| {
                     let mut again = Vec::new();
                     encode_footer(&footer, &mut again);
                     assert_eq!(again, bytes[..bytes.len() - reader.remaining()], "one footer has two encodings");
@@ -308,7 +308,7 @@ fn state() {
                     format!("a footer of {} terms, {}", "x".repeat(footer.header.terms.len().min(5)), restored.is_ok())
                 })
             }
-            1 => bounded(SESSION_TIMES, length, || {
+            1 => bounded(SESSION_MEMORY_FACTOR, length, || {
                 ShardState::from_header(header.clone(), vec![(SessionId(1), bytes.clone())], Vec::new())
             })
             .map(|state| {

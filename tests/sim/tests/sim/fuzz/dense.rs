@@ -24,8 +24,8 @@ use kv_core::{
 
 use crate::fuzz::{
     bounded,
-    codecs::{COMMAND_TIMES, FOOTER_TIMES, MAP_TIMES, SESSION_TIMES},
-    log::{LOG_ENTRY_TIMES, LOG_TIMES, Segments},
+    codecs::{COMMAND_MEMORY_FACTOR, FOOTER_MEMORY_FACTOR, MAP_MEMORY_FACTOR, SESSION_MEMORY_FACTOR},
+    log::{LOG_ENTRY_MEMORY_FACTOR, LOG_MEMORY_FACTOR, Segments},
 };
 
 const SEGMENT_BYTES: usize = 320 * 1024;
@@ -33,7 +33,7 @@ const SEGMENT_BYTES: usize = 320 * 1024;
 #[test]
 fn a_batch_of_the_smallest_commands() {
     let data = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); BATCH_COMMANDS_MAX]);
-    let commands = bounded(COMMAND_TIMES, data.len(), || decode_batch(&data)).unwrap();
+    let commands = bounded(COMMAND_MEMORY_FACTOR, data.len(), || decode_batch(&data)).unwrap();
     assert_eq!(commands.len(), BATCH_COMMANDS_MAX);
 }
 
@@ -56,7 +56,7 @@ fn a_map_of_the_smallest_nodes_and_rows() {
             ..ShardMap::default()
         };
         let bytes = map.encode();
-        assert_eq!(bounded(MAP_TIMES, bytes.len(), || ShardMap::decode(bytes.clone())), Ok(map));
+        assert_eq!(bounded(MAP_MEMORY_FACTOR, bytes.len(), || ShardMap::decode(bytes.clone())), Ok(map));
     }
 }
 
@@ -70,7 +70,7 @@ fn a_footer_of_the_smallest_terms_and_configurations() {
         let mut bytes = Vec::new();
         encode_footer(&Footer { header: header.clone(), ..Footer::default() }, &mut bytes);
         let bytes = Bytes::from(bytes);
-        let footer = bounded(FOOTER_TIMES, bytes.len(), || decode_footer(&mut Reader::new(bytes.clone())));
+        let footer = bounded(FOOTER_MEMORY_FACTOR, bytes.len(), || decode_footer(&mut Reader::new(bytes.clone())));
         assert_eq!(footer.unwrap().header, header);
     }
 }
@@ -86,8 +86,9 @@ fn a_session_of_the_smallest_outcomes() {
     let header = StateHeader { last_session: SessionId(1), ..StateHeader::default() };
     let length = bytes.len();
     let bytes = Bytes::from(bytes);
-    let state =
-        bounded(SESSION_TIMES, length, || ShardState::from_header(header, vec![(SessionId(1), bytes)], Vec::new()));
+    let state = bounded(SESSION_MEMORY_FACTOR, length, || {
+        ShardState::from_header(header, vec![(SessionId(1), bytes)], Vec::new())
+    });
     assert!(state.is_ok(), "{:?}", state.map(drop));
 }
 
@@ -115,9 +116,9 @@ fn a_log_of_the_smallest_records() {
     let gone = |number| [create(number), Record::Tombstone { shard: ShardId(number), replica: ReplicaId(number) }];
 
     let cases: [(&str, u64, Vec<Record>); 4] = [
-        ("entries", LOG_ENTRY_TIMES, (1..=32_769).map(entry).collect()),
+        ("entries", LOG_ENTRY_MEMORY_FACTOR, (1..=32_769).map(entry).collect()),
         ("hard states", 2, vec![Record::HardState { shard, hard_state: HardState::default() }; 60_000]),
-        ("replicas", LOG_TIMES, (2..17_000).map(create).collect()),
+        ("replicas", LOG_MEMORY_FACTOR, (2..17_000).map(create).collect()),
         ("replicas that are gone", 6, (2..14_000).flat_map(gone).collect()),
     ];
     let settings = LogSettings {

@@ -38,9 +38,9 @@ const SECTOR: usize = 512;
 const SEGMENT: usize = 4_096;
 const SEGMENTS_MAX: usize = 4;
 /// The memory limit for a log that has only entries, as a multiple of its size.
-pub(crate) const LOG_ENTRY_TIMES: u64 = 32;
+pub(crate) const LOG_ENTRY_MEMORY_FACTOR: u64 = 32;
 /// The memory limit for any log. The worst is one that has only replicas.
-pub(crate) const LOG_TIMES: u64 = 88;
+pub(crate) const LOG_MEMORY_FACTOR: u64 = 88;
 
 /// Segments in memory; all clones are the same disk.
 #[derive(Clone, Debug, Default)]
@@ -281,7 +281,7 @@ fn log_recovery() {
     target.run(|input| {
         let disk = segments(input);
         let bytes = disk.0.borrow().len() * SEGMENT;
-        match bounded(LOG_TIMES, bytes, || Log::open(disk.clone(), settings())) {
+        match bounded(LOG_MEMORY_FACTOR, bytes, || Log::open(disk.clone(), settings())) {
             Ok((mut log, recovered)) => {
                 let appended =
                     log.append(&LogBatch { number: BatchNumber(1), records: Vec::new(), ..LogBatch::default() });

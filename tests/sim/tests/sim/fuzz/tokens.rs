@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{bounded, mode, samples, sized, with_mode};
 
 /// The smallest place of a token takes 10 bytes, and about 90 in memory.
-const TIMES: u64 = 10;
+const MEMORY_FACTOR: u64 = 10;
 
 /// The first byte says which of the two the input is. The target adds the checksum.
 #[test]
@@ -27,11 +27,12 @@ fn a_token_or_a_partition() {
         let (mode, body) = mode(input);
         let bytes = Bytes::from([body, &(xxh3_64(body) as u32).to_le_bytes()].concat());
         let again = match mode % 2 {
-            0 => bounded(TIMES, bytes.len(), || WatchToken::decode(&bytes)).map(|token| {
+            0 => bounded(MEMORY_FACTOR, bytes.len(), || WatchToken::decode(&bytes)).map(|token| {
                 let _ = token.check(ClusterId(7), &range);
                 token.encode()
             }),
-            _ => bounded(TIMES, bytes.len(), || Partition::decode(&bytes)).map(|partition| partition.encode().into()),
+            _ => bounded(MEMORY_FACTOR, bytes.len(), || Partition::decode(&bytes))
+                .map(|partition| partition.encode().into()),
         };
 
         match again {

@@ -20,12 +20,12 @@ use kv_core::{
 };
 use kv_judge::fuzz::Target;
 
-use crate::fuzz::{bounded, codecs::COMMAND_TIMES, mode, sized, with_mode};
+use crate::fuzz::{bounded, codecs::COMMAND_MEMORY_FACTOR, mode, sized, with_mode};
 
 /// All records have this revision, so that no group counts as restored.
 const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
 /// The smallest range of offsets takes 2 bytes, and 16 in memory.
-const RECORD_TIMES: u64 = 8;
+const RECORD_MEMORY_FACTOR: u64 = 8;
 
 type Entries = BTreeMap<Key, Entry>;
 
@@ -170,7 +170,7 @@ fn topic_records() {
         let (mode, rest) = mode(input);
         let kind = usize::from(mode % 2);
         let record = entry(rest);
-        let decoded = bounded(RECORD_TIMES, input.len(), || match kind {
+        let decoded = bounded(RECORD_MEMORY_FACTOR, input.len(), || match kind {
             0 => Head::decode(record.clone()).map(|head| assert_eq!(head.encode(), rest, "one head has two encodings")),
             _ => Group::decode(record.clone()).map(drop),
         });
@@ -251,7 +251,7 @@ fn topic_timers() {
     Target { name: "topic_timers", runs: sized(4_000), bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let key = &keys[usize::from(mode) % keys.len()];
-        let decoded = bounded(4 * RECORD_TIMES, input.len(), || decode(key, entry(rest)));
+        let decoded = bounded(4 * RECORD_MEMORY_FACTOR, input.len(), || decode(key, entry(rest)));
 
         let mut entries = queue.clone();
         entries.insert(key.clone(), entry(rest));
@@ -283,7 +283,7 @@ fn topic_commands() {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);
         let said = match mode % 3 {
-            0 => bounded(COMMAND_TIMES, input.len(), || decode_batch(&bytes)).map(|batch| {
+            0 => bounded(COMMAND_MEMORY_FACTOR, input.len(), || decode_batch(&bytes)).map(|batch| {
                 assert!(rest.is_empty() || encode_batch(&batch) == bytes, "one batch has two encodings");
                 batch.iter().filter_map(Command::topic_command).map(|command| outcome(command, &queues[1])).collect()
             }),

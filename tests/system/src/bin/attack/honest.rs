@@ -56,13 +56,13 @@ pub(crate) struct HonestClients {
     recorder: Recorder,
     path: PathBuf,
     newcomers: Arc<Newcomers>,
-    coming: JoinHandle<()>,
+    newcomer_task: JoinHandle<()>,
 }
 
 /// The newcomers, and the time of each from its first packet to its last answer.
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
-    seen: Mutex<NewcomerResults>,
+    results: Mutex<NewcomerResults>,
     /// The first read that missed the newcomer's own write. It fails the run, also outside a window or without times.
     wrong_read: OnceLock<String>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct Newcomers {
 /// The results of newcomers in a period.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NewcomerResults {
-    pub(crate) took: Vec<Duration>,
+    pub(crate) latencies: Vec<Duration>,
     pub(crate) failed: Vec<String>,
 }
 
@@ -81,7 +81,7 @@ impl Newcomers {
     }
 
     fn lock(&self) -> MutexGuard<'_, NewcomerResults> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
@@ -100,7 +100,7 @@ impl Newcomers {
 
     fn record(&self, written: &str, read: kv_client::Result<Option<Bytes>>, took: Duration) {
         match read {
-            Ok(Some(value)) if value == written => self.lock().took.push(took),
+            Ok(Some(value)) if value == written => self.lock().latencies.push(took),
             Ok(other) => {
                 self.wrong_read.get_or_init(|| format!("a newcomer wrote {written}, and then read {other:?}"));
             }
@@ -148,7 +148,7 @@ impl HonestClients {
         let judged = workloads::Load::start(&[cluster.client(DEADLINE).await?], &recorder, &shape);
 
         let newcomers = Arc::new(Newcomers::default());
-        let coming = tokio::spawn({
+        let newcomer_task = tokio::spawn({
             let newcomers = Arc::clone(&newcomers);
             let address = cluster.addresses(attacked).client.to_string();
             async move {
@@ -159,7 +159,7 @@ impl HonestClients {
             }
         });
 
-        Ok(Self { load, client, judged, recorder, path, newcomers, coming })
+        Ok(Self { load, client, judged, recorder, path, newcomers, newcomer_task })
     }
 
     /// Measures for this time.
@@ -172,7 +172,7 @@ impl HonestClients {
     /// Stops the clients and reads every key of the judged ones. Returns the broken promises and the failed calls of
     /// these.
     pub(crate) async fn judge(mut self) -> Result<Vec<String>, String> {
-        self.coming.abort();
+        self.newcomer_task.abort();
         self.load.stop().await;
         self.judged.stop().await?;
         let (keys, unread) = self.judged.final_reads(self.client.clone()).await;
@@ -187,10 +187,10 @@ impl HonestClients {
         for finding in &judged.findings {
             match &finding.status {
                 Status::Violated(violated) => {
-                    broken.push(format!("{}: {}", finding.promise.description(), violated.why))
+                    broken.push(format!("{}: {}", finding.guarantee.description(), violated.reason))
                 }
                 // An undecided promise has not passed.
-                Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.promise.description())),
+                Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.guarantee.description())),
                 _ => {}
             }
         }
@@ -225,7 +225,7 @@ mod tests {
             assert_eq!(newcomers.wrong_read.get(), None);
 
             newcomers.record("7", Ok(wrong), DEADLINE);
-            assert_eq!(newcomers.take().took.len(), 1);
+            assert_eq!(newcomers.take().latencies.len(), 1);
             assert!(newcomers.wrong_read.get().is_some());
         }
     }

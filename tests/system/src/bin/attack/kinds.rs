@@ -37,14 +37,14 @@ pub(crate) struct Kind {
     pub(crate) attack: Attack,
     pub(crate) port: Port,
     /// Number of connections at a time.
-    pub(crate) crowd: usize,
+    pub(crate) connections: usize,
     /// Its description.
-    pub(crate) about: &'static str,
+    pub(crate) description: &'static str,
 }
 
 impl Kind {
-    const fn new(attack: Attack, port: Port, crowd: usize, about: &'static str) -> Self {
-        Self { attack, port, crowd, about }
+    const fn new(attack: Attack, port: Port, connections: usize, description: &'static str) -> Self {
+        Self { attack, port, connections, description }
     }
 
     /// All of them.

@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     if options.list {
         println!("{:<27}  honest clients with ten times what the cluster bears; by itself only", "overload");
         for kind in Kind::all() {
-            println!("{:<20} {:>6}  {}", kind.name(), kind.crowd, kind.about);
+            println!("{:<20} {:>6}  {}", kind.name(), kind.connections, kind.description);
         }
         return ExitCode::SUCCESS;
     }

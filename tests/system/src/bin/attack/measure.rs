@@ -39,7 +39,7 @@ impl WindowTotals {
         for (name, count) in window.record.errors {
             *self.record.errors.entry(name).or_default() += count;
         }
-        self.newcomers.took.extend(newcomers.took);
+        self.newcomers.latencies.extend(newcomers.latencies);
         self.newcomers.failed.extend(newcomers.failed);
         self.elapsed += window.elapsed;
         self.cpu += cpu;
@@ -51,7 +51,7 @@ impl WindowTotals {
     pub(crate) fn stats(&self) -> PhaseStats {
         let puts = &self.record.puts;
         let gets = &self.record.gets;
-        let mut newcomers = self.newcomers.took.clone();
+        let mut newcomers = self.newcomers.latencies.clone();
         newcomers.sort_unstable();
         let ms = |took: Option<&Duration>| took.map_or(0.0, |took| took.as_secs_f64() * 1e3);
         PhaseStats {
@@ -79,19 +79,19 @@ fn latency(side: &Side) -> Latency {
 /// The maximum resources of a process.
 #[derive(Debug, Default)]
 pub(crate) struct Peak {
-    most: Cell<Usage>,
+    peak: Cell<Usage>,
 }
 
 impl Peak {
     pub(crate) fn peak(&self) -> Usage {
-        self.most.get()
+        self.peak.get()
     }
 
     /// Measures once.
     pub(crate) fn sample(&self, process: u32) -> Result<Usage, String> {
         let usage = usage::usage(process)?;
-        let most = self.most.get();
-        self.most.set(Usage {
+        let most = self.peak.get();
+        self.peak.set(Usage {
             resident_bytes: most.resident_bytes.max(usage.resident_bytes),
             files: most.files.max(usage.files),
             cpu: usage.cpu,

@@ -21,13 +21,13 @@ use crate::{
 /// The numbers of outstanding calls in the search for the peak.
 const OUTSTANDING: [u32; 6] = [32, 64, 128, 256, 512, 1_024];
 /// The search goes on while the goodput rises by this factor.
-const MORE: f64 = 1.05;
+const GOODPUT_GAIN_MIN: f64 = 1.05;
 /// The overload as a multiple of the peak's outstanding calls.
-const TIMES: u32 = 10;
+const OVERLOAD_FACTOR: u32 = 10;
 /// Minimum goodput, as a share of the peak's.
-const GOODPUT_LEAST: f64 = 0.9;
+const GOODPUT_SHARE_MIN: f64 = 0.9;
 /// Maximum number of outstanding calls of a client. It is below the limit of a stream to one node.
-const CALLS_A_CLIENT: u32 = 512;
+const CALLS_PER_CLIENT_MAX: u32 = 512;
 /// Time of load before the measurement.
 const WARM_UP: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     let mut peak: Option<(u32, f64)> = None;
     for out in OUTSTANDING {
         let window = measure_load(&cluster, options, out, length).await?;
-        let is_more = peak.is_none_or(|(_, before)| window.per_second() > before * MORE);
+        let is_more = peak.is_none_or(|(_, before)| window.per_second() > before * GOODPUT_GAIN_MIN);
         if !is_more {
             break;
         }
@@ -62,10 +62,10 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     let status = async || client.status().await.map_err(|error| error.to_string());
     let terms_before = terms(&status().await?);
     let resident_before = resident(&cluster)?;
-    let window = measure_load(&cluster, options, out * TIMES, length).await?;
+    let window = measure_load(&cluster, options, out * OVERLOAD_FACTOR, length).await?;
 
     let mut broken = Vec::new();
-    if window.per_second() < goodput * GOODPUT_LEAST {
+    if window.per_second() < goodput * GOODPUT_SHARE_MIN {
         broken.push(format!("goodput fell from {goodput:.0} to {:.0} a second", window.per_second()));
     }
     let elections = terms(&status().await?).saturating_sub(terms_before);
@@ -81,7 +81,7 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     }
 
     println!(
-        "overload    {:.0} % of the peak's goodput with {TIMES} times as much outstanding, {elections} elections, {} MiB more memory",
+        "overload    {:.0} % of the peak's goodput with {OVERLOAD_FACTOR} times as much outstanding, {elections} elections, {} MiB more memory",
         100.0 * window.per_second() / goodput,
         growth / 1024 / 1024
     );
@@ -96,7 +96,7 @@ fn plan(options: &Options, out: u32) -> Plan {
 /// Measures a window with this number of outstanding calls, and prints its line of the table.
 async fn measure_load(cluster: &LocalCluster, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
     let mut clients = Vec::new();
-    for _ in 0..out.div_ceil(CALLS_A_CLIENT) {
+    for _ in 0..out.div_ceil(CALLS_PER_CLIENT_MAX) {
         clients.push(Kv::from(cluster.client(DEADLINE).await?));
     }
     let load = Load::start(clients, plan(options, out))?;

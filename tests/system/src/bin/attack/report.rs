@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::attacker::Tally;
 
 /// The honest p99 may grow by this factor under the attack...
-const P99_TIMES: f64 = 2.0;
+const P99_GROWTH_FACTOR: f64 = 2.0;
 /// ...or by this number of milliseconds, if that is more. Attackers and honest clients share two cores with the
 /// cluster. A process that gets a core keeps it for a slice of the scheduler (about 3 ms), and the kernel handles the
 /// attackers' packets in the time of any process. The server can't avoid these delays.
@@ -109,7 +109,7 @@ impl Line {
         }
 
         for (name, quiet, under) in [("put", self.quiet.put, attacked.put), ("get", self.quiet.get, attacked.get)] {
-            let bound_ms = (quiet.p99_ms * P99_TIMES).max(quiet.p99_ms + P99_FLOOR_MS);
+            let bound_ms = (quiet.p99_ms * P99_GROWTH_FACTOR).max(quiet.p99_ms + P99_FLOOR_MS);
             if judges_times && under.p99_ms > bound_ms {
                 broken.push(format!("{name} p99 {:.1} ms, {:.1} ms without the attack", under.p99_ms, quiet.p99_ms));
             }

@@ -122,7 +122,7 @@ async fn try_kind(
         loop {
             let cpu = peak.sample(node)?.cpu;
             let (window, newcomers) = peak.during(node, honest.window(next_length)).await?;
-            let awaits_newcomer = options.no_times && newcomers.took.is_empty();
+            let awaits_newcomer = options.no_times && newcomers.latencies.is_empty();
             attacked.add(window, newcomers, peak.sample(node)?.cpu.saturating_sub(cpu));
 
             next_length = length.min(NEWCOMER_TIMEOUT.saturating_sub(began.elapsed()));

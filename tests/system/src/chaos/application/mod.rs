@@ -43,7 +43,7 @@ enum State {
     Killed,
     /// Its command has not begun, or has ended. Its background processes may still run.
     Idle {
-        _kept: Option<SupervisedCommand>,
+        _supervised: Option<SupervisedCommand>,
     },
 }
 
@@ -61,7 +61,7 @@ impl Application {
         ];
         variables.extend(contacts.token.map(|token| (TOKEN_VARIABLE, token.into())));
 
-        let copies = (0..options.copies()).map(|_| RefCell::new(State::Idle { _kept: None })).collect();
+        let copies = (0..options.copies()).map(|_| RefCell::new(State::Idle { _supervised: None })).collect();
         Self { options: options.clone(), directory: directory.to_owned(), variables, copies }
     }
 
@@ -79,7 +79,7 @@ impl Application {
         let Err((copy, how)) = try_join_all((1..=self.copies.len()).map(run_copy)).await else { return Ok(()) };
 
         // Dropping a copy also waits for the rest of its output.
-        self.copies.iter().for_each(|state| drop(state.replace(State::Idle { _kept: None })));
+        self.copies.iter().for_each(|state| drop(state.replace(State::Idle { _supervised: None })));
         let message = match self.copies.len() {
             1 => format!("the command failed: {how}"),
             _ => format!("the command failed in copy {copy}: {how}"),
@@ -91,13 +91,13 @@ impl Application {
         self.start(copy)?;
         let state = &self.copies[copy - 1];
         let ended = self.wait_for(|| match &mut *state.borrow_mut() {
-            State::Running(kept) => kept.exit_status(),
+            State::Running(supervised) => supervised.exit_status(),
             State::Killed | State::Idle { .. } => None,
         });
         ended.await?;
 
-        if let State::Running(kept) = state.replace(State::Killed) {
-            state.replace(State::Idle { _kept: Some(kept) });
+        if let State::Running(supervised) = state.replace(State::Killed) {
+            state.replace(State::Idle { _supervised: Some(supervised) });
         }
         Ok(())
     }
@@ -105,10 +105,10 @@ impl Application {
     /// Runs the command of `--verify`, if there is one.
     pub(super) async fn verify(&self) -> Result<(), String> {
         let Some(script) = &self.options.verify else { return Ok(()) };
-        let mut kept = self.spawn(&["sh".into(), "-c".into(), script.into()], None)?;
-        let result = self.wait_for(|| kept.exit_status()).await;
+        let mut supervised = self.spawn(&["sh".into(), "-c".into(), script.into()], None)?;
+        let result = self.wait_for(|| supervised.exit_status()).await;
         // Dropping the command also waits for the rest of its output.
-        drop(kept);
+        drop(supervised);
         result.map_err(|how| output::with_tail(format!("--verify failed: {how}"), &self.output_path(None)))
     }
 
@@ -120,7 +120,7 @@ impl Application {
     /// The copies that run, each with the process id of its keeper.
     pub(crate) fn running(&self) -> Vec<(usize, u32)> {
         let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &mut *state.borrow_mut() {
-            State::Running(kept) => kept.exit_status().is_none().then(|| (copy, kept.id())),
+            State::Running(supervised) => supervised.exit_status().is_none().then(|| (copy, supervised.id())),
             State::Killed | State::Idle { .. } => None,
         });
         running.collect()

@@ -55,7 +55,7 @@ pub(crate) struct Setup {
     /// Whether nodes get their wall clock from libfaketime.
     pub(crate) clocks: bool,
     /// Whether all syncs of all logs only pretend to sync. Power cuts must expose this planted bug.
-    pub(crate) lies: bool,
+    pub(crate) fake_syncs: bool,
     /// Whether nodes require TLS and users.
     pub(crate) secure: bool,
     /// Further flags of the server.
@@ -76,7 +76,7 @@ pub(crate) struct Cluster {
 }
 
 struct Node {
-    lies: Option<SyscallInjector>,
+    fake_syncs: Option<SyscallInjector>,
     /// It runs the older server.
     is_older: bool,
     /// Its id in the cluster; 0 while it joins. A founder's is its number here.
@@ -124,7 +124,7 @@ impl Cluster {
         }
 
         let is_older = self.setup.older.is_some();
-        self.nodes.push(Node { lies: None, is_older, id: node as u64, is_spare: node > self.setup.nodes });
+        self.nodes.push(Node { fake_syncs: None, is_older, id: node as u64, is_spare: node > self.setup.nodes });
 
         if self.setup.disks {
             let image = self.setup.directory.join(format!("disk-{node}.img"));
@@ -278,8 +278,8 @@ impl Cluster {
         }
 
         let process = self.local.spawn_with(node, command)?;
-        if self.setup.lies {
-            self.nodes[node - 1].lies =
+        if self.setup.fake_syncs {
+            self.nodes[node - 1].fake_syncs =
                 Some(SyscallInjector::new(process, "fdatasync", "retval=0", self.trace_file(node))?);
         }
         Ok(())

@@ -21,7 +21,7 @@ use std::{
 use super::tools::{Tool, is_alive, run};
 
 /// The file in a run's directory that holds the id of the process that made it.
-pub(crate) const MAKER: &str = "pid";
+pub(crate) const PID_FILE: &str = "pid";
 /// Size of an image. Sparse: only what is written takes room.
 pub(crate) const IMAGE_BYTES: u64 = 1536 * 1024 * 1024;
 /// The content of a file that is written, and not synced, before a cut.
@@ -142,7 +142,7 @@ fn leftovers(mounts: &str, is_left: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
 
 /// The id of the process that made a run's directory.
 fn owner_pid(directory: &Path) -> Option<u32> {
-    fs::read_to_string(directory.join(MAKER)).ok()?.trim().parse().ok()
+    fs::read_to_string(directory.join(PID_FILE)).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]
@@ -155,7 +155,7 @@ mod tests {
         let run = |name: &str, maker: &str| {
             let run = directory.path().join(name);
             fs::create_dir(&run).unwrap();
-            fs::write(run.join(MAKER), maker).unwrap();
+            fs::write(run.join(PID_FILE), maker).unwrap();
             run
         };
         // No process has an id beyond 2^22.

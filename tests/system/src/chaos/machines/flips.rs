@@ -21,7 +21,7 @@ pub(crate) struct Flip {
     pub(crate) offset: usize,
     bit: u8,
     /// The value of the byte after the flip.
-    now: u8,
+    flipped_byte: u8,
 }
 
 impl Flip {
@@ -39,7 +39,7 @@ impl Flip {
     pub(crate) fn is_present(&self) -> Result<bool, String> {
         let mut byte = [0];
         let read = File::open(&self.path).and_then(|file| file.read_exact_at(&mut byte, self.offset as u64));
-        read.map_err(|error| format!("{}: {error}", self.path.display())).map(|()| byte[0] == self.now)
+        read.map_err(|error| format!("{}: {error}", self.path.display())).map(|()| byte[0] == self.flipped_byte)
     }
 
     fn make(path: &Path, offset: usize, bit: u8) -> Result<Self, String> {
@@ -47,9 +47,9 @@ impl Flip {
         let file = File::options().read(true).write(true).open(path).map_err(named)?;
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset as u64).map_err(named)?;
-        let now = byte[0] ^ (1 << bit);
-        file.write_all_at(&[now], offset as u64).map_err(named)?;
-        Ok(Self { path: path.to_owned(), offset, bit, now })
+        let flipped_byte = byte[0] ^ (1 << bit);
+        file.write_all_at(&[flipped_byte], offset as u64).map_err(named)?;
+        Ok(Self { path: path.to_owned(), offset, bit, flipped_byte })
     }
 }
 

@@ -36,9 +36,9 @@ const WAITING_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
     /// The number of faults that hold back the bytes of the dialling node. The bytes go on when it is 0.
-    pub(crate) holds_forth: u32,
+    pub(crate) outbound_blocks: u32,
     /// The same for the bytes of the other node.
-    pub(crate) holds_back: u32,
+    pub(crate) inbound_blocks: u32,
     /// Delay of each piece.
     pub(crate) delay: Duration,
     /// The number of cuts so far. A connection ends when it rises.
@@ -99,14 +99,14 @@ impl Links {
 
     /// Holds back all bytes from one node to another, on the connections of both.
     pub(crate) fn block(&self, from: usize, to: usize) {
-        self.change((from, to), |link| link.holds_forth += 1);
-        self.change((to, from), |link| link.holds_back += 1);
+        self.change((from, to), |link| link.outbound_blocks += 1);
+        self.change((to, from), |link| link.inbound_blocks += 1);
     }
 
     /// Undoes one such call.
     pub(crate) fn unblock(&self, from: usize, to: usize) {
-        self.change((from, to), |link| link.holds_forth = link.holds_forth.saturating_sub(1));
-        self.change((to, from), |link| link.holds_back = link.holds_back.saturating_sub(1));
+        self.change((from, to), |link| link.outbound_blocks = link.outbound_blocks.saturating_sub(1));
+        self.change((to, from), |link| link.inbound_blocks = link.inbound_blocks.saturating_sub(1));
     }
 
     /// Changes the link on which `from` dials `to`.
@@ -155,8 +155,8 @@ async fn proxy_connection(near: StdStream, far: StdStream, seen: watch::Receiver
     let (near_read, near_write) = near.into_split();
     let (far_read, far_write) = far.into_split();
     let mut cut = seen.clone();
-    let forth = forward(near_read, far_write, seen.clone(), &touched, |link| link.holds_forth > 0);
-    let back = forward(far_read, near_write, seen, &touched, |link| link.holds_back > 0);
+    let forth = forward(near_read, far_write, seen.clone(), &touched, |link| link.outbound_blocks > 0);
+    let back = forward(far_read, near_write, seen, &touched, |link| link.inbound_blocks > 0);
     tokio::select! {
         _ = forth => {}
         _ = back => {}

@@ -16,7 +16,7 @@ use crate::chaos::{
 };
 
 /// Milliseconds that a killed copy stays away.
-const AWAY_MS: std::ops::Range<u64> = 100..1_500;
+const DOWNTIME_MS: std::ops::Range<u64> = 100..1_500;
 /// Milliseconds that a copy is cut off.
 const PARTITIONED_MS: std::ops::Range<u64> = 1_000..7_000;
 /// Milliseconds for which its answers are lost. A client repeats a write by itself for 5 s, and only then tells its caller.
@@ -51,7 +51,7 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         if paused.is_none() {
             victims.truncate(victims.len().saturating_sub(1).max(1));
         }
-        if victims.is_empty() || world.stops.get() {
+        if victims.is_empty() || world.is_stopping.get() {
             break;
         }
 
@@ -130,7 +130,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     let from = world.recorder.micros();
     application.kill(copy);
-    world.hold(Duration::from_millis(random.u64(AWAY_MS))).await;
+    world.hold(Duration::from_millis(random.u64(DOWNTIME_MS))).await;
     application.restart(copy)?;
     world.record("app-kill", from, &[], format!("SIGKILL of copy {copy}"));
     Ok(true)

@@ -13,7 +13,7 @@ use crate::chaos::world::World;
 const POLL_ATTEMPTS: u32 = 50;
 
 /// Maximum offset of a clock in seconds: a year.
-const OFF_SECS: i64 = 366 * 24 * 3600;
+const OFFSET_SECS_MAX: i64 = 366 * 24 * 3600;
 
 /// Sets a node's clock off for a while.
 pub(super) async fn jump(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -29,7 +29,7 @@ pub(super) async fn jump(world: &World, random: &mut fastrand::Rng) -> Result<bo
             Some(false) => return Err(format!("node {node} runs without libfaketime: its clock can't be set")),
         }
     }
-    let scale = [60, 3_600, OFF_SECS][random.usize(0..3)];
+    let scale = [60, 3_600, OFFSET_SECS_MAX][random.usize(0..3)];
     // The offset is never 0.
     let seconds = if random.bool() { 1 } else { -1 } * random.i64(1..=scale);
     let from = world.recorder.micros();

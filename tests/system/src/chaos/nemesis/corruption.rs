@@ -30,7 +30,7 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a cluster may take to be whole after the damaged node was started.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// One flip in so many is one of the log, until there was one.
-const LOG_FLIPS: u8 = 6;
+const LOG_FLIP_ONE_IN: u8 = 6;
 /// How often a node with a damaged log is started: the first refusal must not have changed anything.
 const REFUSALS: u32 = 2;
 /// The exit code of a node whose data directory is not its own any more.
@@ -41,8 +41,8 @@ const EXIT_CORRUPT: i32 = 4;
 /// A node of the minority that was killed, so that its files can be changed.
 struct Victim<'a> {
     world: &'a World,
-    taken: NodeReservation<'a>,
-    alone: SoleFault,
+    reservation: NodeReservation<'a>,
+    sole_fault: SoleFault,
     data: PathBuf,
     /// When it was killed, in microseconds since the run began.
     from: u64,
@@ -54,7 +54,7 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     // A node that stays out while another one leaves would be one too many.
     let leaving = world.changes.leaving.try_lock();
-    let wants_log = random.u8(0..LOG_FLIPS) == 0 && world.out.borrow().is_empty() && leaving.is_ok();
+    let wants_log = random.u8(0..LOG_FLIP_ONE_IN) == 0 && world.permanently_down.borrow().is_empty() && leaving.is_ok();
     let what = if wants_log {
         flip_in_the_log(&files_below(&victim.data.join("log"))?)?
     } else {
@@ -73,13 +73,13 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     let short = flip.path.strip_prefix(&victim.data).unwrap_or(&flip.path).display().to_string();
     if wants_log {
-        world.out.borrow_mut().insert(victim.taken.node);
+        world.permanently_down.borrow_mut().insert(victim.reservation.node);
         victim.expect_start_refused(EXIT_CORRUPT, "log").await?;
         world.record_until(
             "flip",
             victim.from,
             None,
-            &[victim.taken.node],
+            &[victim.reservation.node],
             format!("one bit of {short}; it stays out"),
         );
     } else {
@@ -140,33 +140,34 @@ pub(super) async fn index_lost(world: &World, random: &mut fastrand::Rng) -> Res
 impl<'a> Victim<'a> {
     /// Kills a node of the minority. `None` if none can be had.
     async fn kill(world: &'a World, random: &mut fastrand::Rng) -> Option<Self> {
-        let alone = world.sole_fault().await;
-        if world.stops.get() {
+        let sole_fault = world.sole_fault().await;
+        if world.is_stopping.get() {
             return None;
         }
         let nodes = world.cluster.borrow().setup().nodes;
         // The last nodes are the minority: places on the ring do not depend on a node's number.
-        let taken = world.reserve(nodes - random.usize(0..(nodes - 1) / 2))?;
-        let data = world.cluster.borrow().data(taken.node);
+        let reservation = world.reserve(nodes - random.usize(0..(nodes - 1) / 2))?;
+        let data = world.cluster.borrow().data(reservation.node);
         let from = world.recorder.micros();
-        world.kill(&[taken.node]);
-        Some(Self { world, taken, alone, data, from })
+        world.kill(&[reservation.node]);
+        Some(Self { world, reservation, sole_fault, data, from })
     }
 
     /// Whether nothing but this fault can excuse a failure.
     fn is_sole_fault(&self) -> bool {
-        self.alone.still_holds(self.world) && self.world.out.borrow().is_empty()
+        self.sole_fault.still_holds(self.world) && self.world.permanently_down.borrow().is_empty()
     }
 
     fn record(&self, name: &str, detail: String) {
-        self.world.record(name, self.from, &[self.taken.node], detail);
+        self.world.record(name, self.from, &[self.reservation.node], detail);
     }
 
     /// The written keys of which the node has a replica.
     async fn keys(&self) -> Vec<String> {
         let Ok(status) = self.world.status().await else { return Vec::new() };
-        let is_here =
-            |replica: &kv_client::ReplicaStatus| replica.node.0 == self.world.cluster.borrow().id(self.taken.node);
+        let is_here = |replica: &kv_client::ReplicaStatus| {
+            replica.node.0 == self.world.cluster.borrow().id(self.reservation.node)
+        };
         let here = status.shards.iter().filter(|shard| shard.replicas.iter().any(is_here));
         let here: Vec<_> = here.map(|shard| shard.shard).collect();
         let mut keys = self.world.load.borrow().as_ref().map(Load::keys).unwrap_or_default();
@@ -177,8 +178,8 @@ impl<'a> Victim<'a> {
     /// Starts the node, which must end with this exit code and say this word.
     async fn expect_start_refused(&self, code: i32, word: &str) -> Result<(), String> {
         let world = self.world;
-        let node = self.taken.node;
-        world.may_end.borrow_mut().insert(node);
+        let node = self.reservation.node;
+        world.may_exit.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
         let ended = world.wait_for_exit(node, REFUSAL_TIMEOUT).await;
         let said = world.cluster.borrow().log_tail(node);
@@ -200,7 +201,7 @@ impl<'a> Victim<'a> {
         if !silent.is_empty() && self.is_sole_fault() {
             self.world.record_missed_deadline(format!(
                 "without node {} no write was taken by shards {silent:?}",
-                self.taken.node
+                self.reservation.node
             ));
         }
     }
@@ -208,8 +209,8 @@ impl<'a> Victim<'a> {
     /// Starts the node. It has to be ready in time, and to answer for every key of its shards from its own replicas.
     async fn restart_and_check(self) -> Result<(), String> {
         let world = self.world;
-        let node = self.taken.node;
-        world.may_end.borrow_mut().remove(&node);
+        let node = self.reservation.node;
+        world.may_exit.borrow_mut().remove(&node);
         world.cluster.borrow_mut().spawn(node)?;
 
         if !self.is_sole_fault() {

@@ -26,7 +26,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     if left == 0 {
         // A node that can't write at all may end with an error.
-        world.may_end.borrow_mut().insert(taken.node);
+        world.may_exit.borrow_mut().insert(taken.node);
     }
     let path = filler.clone();
     let directory = disk.directory().to_owned();
@@ -45,7 +45,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     if world.cluster.borrow().process(taken.node).is_none() {
         world.cluster.borrow_mut().spawn(taken.node)?;
     }
-    world.may_end.borrow_mut().remove(&taken.node);
+    world.may_exit.borrow_mut().remove(&taken.node);
 
     let ended = ended.map_or(String::new(), |status| format!("; it ended with {status}"));
     if is_full {

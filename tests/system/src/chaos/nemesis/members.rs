@@ -98,7 +98,7 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
 
         let until = Instant::now() + Duration::from_millis(random.u64(DRAINED_MS));
         let mut after = before;
-        while after.0 > 0 && Instant::now() < until && !world.stops.get() {
+        while after.0 > 0 && Instant::now() < until && !world.is_stopping.get() {
             after = held(&change.poll(&aim).await?);
         }
 
@@ -141,11 +141,11 @@ async fn remove_node(
         while is_staying(&poll_leaving(change, id, &format!("node {id} is being removed")).await?, id) {}
         return Ok((id, "its disk was lost"));
     }
-    world.may_end.borrow_mut().insert(node);
+    world.may_exit.borrow_mut().insert(node);
     while world.cluster.borrow_mut().take_exit_status(node).is_none() {
         poll_leaving(change, id, &format!("node {id} is removed and ends")).await?;
     }
-    world.may_end.borrow_mut().remove(&node);
+    world.may_exit.borrow_mut().remove(&node);
     let words = world.cluster.borrow().log_tail(node);
     if !words.contains("removed") {
         return Err(format!("node {id} ended while it left, and did not say that it was removed: {words}"));

@@ -355,7 +355,7 @@ pub(crate) async fn repeat(
 ) -> Result<(), String> {
     loop {
         world.hold(Duration::from_millis(random.u64(pause.clone()))).await;
-        if world.stops.get() {
+        if world.is_stopping.get() {
             return Ok(());
         }
         if application::must_wait(nemesis, world) {
@@ -371,7 +371,7 @@ pub(crate) async fn repeat(
         world.end_round();
         if did.is_err() {
             // Without this nemesis the run is not the one that was asked for, so it ends.
-            world.stops.set(true);
+            world.is_stopping.set(true);
         }
         if !did.map_err(|error| format!("{nemesis}: {error}"))? {
             sleep(RETRY_DELAY).await;

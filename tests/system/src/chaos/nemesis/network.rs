@@ -69,7 +69,7 @@ pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Resu
 /// lacks them.
 pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     // Without a healthy majority there is no successor, and the writes survive.
-    if world.wait_healthy(HEALTHY_TIMEOUT).await.is_err() || world.stops.get() {
+    if world.wait_healthy(HEALTHY_TIMEOUT).await.is_err() || world.is_stopping.get() {
         return Ok(false);
     }
     let _reserved = world.reserve_all();
@@ -125,7 +125,7 @@ pub(super) async fn flap(world: &World, random: &mut fastrand::Rng) -> Result<bo
         world.hold(Duration::from_millis(random.u64(FLAP_MS))).await;
         stopped += world.unblock(blocked).await?;
         world.hold(Duration::from_millis(random.u64(FLAP_MS))).await;
-        if world.stops.get() {
+        if world.is_stopping.get() {
             break;
         }
     }

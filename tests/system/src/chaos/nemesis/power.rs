@@ -12,7 +12,7 @@ use crate::chaos::{
 };
 
 /// Milliseconds without power.
-const DARK_MS: std::ops::Range<u64> = 100..3_000;
+const OUTAGE_MS: std::ops::Range<u64> = 100..3_000;
 /// How long the next cut waits for the cluster to be whole.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -64,7 +64,7 @@ async fn cut(
     let lost = join_all(replaced).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     let lost = lost.into_iter().filter(|lost| *lost).count();
 
-    world.hold(Duration::from_millis(random.u64(DARK_MS))).await;
+    world.hold(Duration::from_millis(random.u64(OUTAGE_MS))).await;
     for node in &nodes {
         world.cluster.borrow_mut().spawn(*node)?;
     }

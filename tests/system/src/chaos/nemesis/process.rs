@@ -24,7 +24,7 @@ use crate::{
 /// How long the next kill of all nodes waits for the cluster to be whole.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Milliseconds that a killed node stays away.
-const AWAY_MS: std::ops::Range<u64> = 500..4_000;
+const DOWNTIME_MS: std::ops::Range<u64> = 500..4_000;
 /// Milliseconds that a node is stopped: up to eight times the longest election timeout.
 const STOPPED_MS: std::ops::Range<u64> = 300..8_000;
 /// A stop of this length outlasts an election, so it shows the time of a failover.
@@ -36,7 +36,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Milliseconds that a node is starved.
 const STARVED_MS: std::ops::Range<u64> = 3_000..10_000;
 /// Milliseconds for which a starved node is stopped at a time, and for which it runs in between.
-const STARVED_STILL_MS: std::ops::Range<u64> = 45..95;
+const STARVED_STOPPED_MS: std::ops::Range<u64> = 45..95;
 const STARVED_RUNS_MS: u64 = 5;
 /// The fault counts if the node stood still in this percentage of the checks.
 const STARVED_SEEN_PERCENT: usize = 90;
@@ -46,7 +46,7 @@ const CPU_SLACK: Duration = Duration::from_millis(40);
 /// Kills the node that leads most shards, and measures when each of them takes a write again.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let alone = world.sole_fault().await;
-    if world.stops.get() {
+    if world.is_stopping.get() {
         return Ok(false);
     }
 
@@ -60,7 +60,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let from = world.recorder.micros();
     world.kill(&[taken.node]);
     let back = async {
-        world.hold(Duration::from_millis(random.u64(AWAY_MS))).await;
+        world.hold(Duration::from_millis(random.u64(DOWNTIME_MS))).await;
         // The probes may take much longer than the fault.
         world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
         world.cluster.borrow_mut().spawn(taken.node)
@@ -153,7 +153,7 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
     let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
-    let still = Duration::from_millis(random.u64(STARVED_STILL_MS));
+    let still = Duration::from_millis(random.u64(STARVED_STOPPED_MS));
     let time = Duration::from_millis(random.u64(STARVED_MS));
 
     let used_before = cpu(process);
@@ -161,7 +161,7 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
     let mut stops = 0;
     let mut seen = 0;
     let mut ran = Duration::ZERO;
-    while began.elapsed() < time && !world.stops.get() {
+    while began.elapsed() < time && !world.is_stopping.get() {
         world.cluster.borrow_mut().stop(taken.node);
         sleep(still).await;
         stops += 1;

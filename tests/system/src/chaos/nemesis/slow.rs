@@ -13,7 +13,7 @@ use crate::chaos::{machines::client_proxies::Effect, world::World};
 /// Milliseconds that links are slow.
 const SLOW_MS: std::ops::Range<u64> = 2_000..10_000;
 /// Milliseconds of delay of a piece.
-const LATE_MS: std::ops::Range<u64> = 2..400;
+const DELAY_MS: std::ops::Range<u64> = 2..400;
 /// Milliseconds that connections stall. A node replaces a silent connection after 3 s, and the stall must then outlast
 /// the deduplication window of the workload `publishes`.
 const STALL_MS: std::ops::Range<u64> = 10_000..12_000;
@@ -26,7 +26,7 @@ pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bo
     random.shuffle(&mut nodes);
     let one = nodes[0];
     let others = if random.bool() { &nodes[1..2] } else { &nodes[1..] };
-    let delay = Duration::from_millis(random.u64(LATE_MS));
+    let delay = Duration::from_millis(random.u64(DELAY_MS));
     let links: Vec<_> = others.iter().flat_map(|other| [(one, *other), (*other, one)]).collect();
     let from = world.recorder.micros();
     let touched = world.links.touched();

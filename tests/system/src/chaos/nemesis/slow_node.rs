@@ -33,7 +33,7 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = SyscallInjector::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
     let took = wait_for_leader_transfers(world, taken.node).await?;
-    let is_judged = must_transfer_leadership && alone.still_holds(world) && !world.stops.get();
+    let is_judged = must_transfer_leadership && alone.still_holds(world) && !world.is_stopping.get();
     world.hold(Duration::from_millis(random.u64(STAYS_SLOW_MS))).await;
     let late = tampered.detach("sync");
     if late == 0 {
@@ -63,7 +63,7 @@ fn can_spare_a_leader(layout: &Layout) -> bool {
 /// The time until a node leads no shard; `None` if it still does after [`LEADER_TRANSFER_TIMEOUT`], or at the end of the run.
 async fn wait_for_leader_transfers(world: &World, node: usize) -> Result<Option<Duration>, String> {
     let began = Instant::now();
-    while began.elapsed() < LEADER_TRANSFER_TIMEOUT && !world.stops.get() {
+    while began.elapsed() < LEADER_TRANSFER_TIMEOUT && !world.is_stopping.get() {
         let status = world.status().await?;
         let mut leaders = status.shards.iter().map(|shard| world.cluster.borrow().node_of(shard.leader?.0));
         if leaders.all(|leader| leader.is_some_and(|leader| leader != node)) {

@@ -24,7 +24,7 @@ const SLOW_MS: std::ops::Range<u64> = 3_000..10_000;
 /// Additional milliseconds of each sync.
 const DELAY_MS: std::ops::Range<u64> = 5..700;
 /// Milliseconds that a node stays away after it ended.
-const AWAY_MS: std::ops::Range<u64> = 300..3_000;
+const DOWNTIME_MS: std::ops::Range<u64> = 300..3_000;
 
 /// The node's next sync fails: it must end, and come back.
 pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -32,7 +32,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
 
-    world.may_end.borrow_mut().insert(taken.node);
+    world.may_exit.borrow_mut().insert(taken.node);
     let skipped = random.u32(1..40);
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = SyscallInjector::new(process, SYNCS, &format!("error=EIO:when={skipped}+"), trace)?;
@@ -67,11 +67,11 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
         _ => {}
     }
 
-    world.hold(Duration::from_millis(random.u64(AWAY_MS))).await;
+    world.hold(Duration::from_millis(random.u64(DOWNTIME_MS))).await;
     if world.cluster.borrow().process(taken.node).is_none() {
         world.cluster.borrow_mut().spawn(taken.node)?;
     }
-    world.may_end.borrow_mut().remove(&taken.node);
+    world.may_exit.borrow_mut().remove(&taken.node);
 
     let how = ended.map_or("it goes on".to_owned(), |status| format!("it ended with {status}"));
     // A node that synced nothing, or to which strace could not attach, was not harmed.

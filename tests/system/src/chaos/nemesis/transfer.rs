@@ -23,7 +23,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let shard = &status.shards[random.usize(0..status.shards.len())];
         let Some(leader) = shard.leader else { continue };
         let others: Vec<_> = shard.replicas.iter().map(|replica| replica.node).filter(|node| *node != leader).collect();
-        if others.is_empty() || world.stops.get() {
+        if others.is_empty() || world.is_stopping.get() {
             continue;
         }
         let to = others[random.usize(0..others.len())];

@@ -32,11 +32,11 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
     let node = taken.node;
     let from = world.recorder.micros();
 
-    world.may_end.borrow_mut().insert(node);
+    world.may_exit.borrow_mut().insert(node);
     shut_down(world, node).await;
     world.cluster.borrow_mut().set_older(node, goes_back);
     let began = world.cluster.borrow_mut().spawn(node);
-    world.may_end.borrow_mut().remove(&node);
+    world.may_exit.borrow_mut().remove(&node);
     began?;
     let detail = if goes_back { "back to the older version" } else { "to the newer version" };
     world.record("upgrade", from, &[node], detail.to_owned());
@@ -55,7 +55,7 @@ pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Re
     if is_done
         && let Err(why) = wait_for_level_raise(world).await
         // A node that stays out can hold the rise up for ever.
-        && world.out.borrow().is_empty()
+        && world.permanently_down.borrow().is_empty()
     {
         world.record_missed_deadline(format!("upgrade: {why}"));
     }

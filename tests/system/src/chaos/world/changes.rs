@@ -43,7 +43,7 @@ pub(crate) struct Change<'a> {
     /// The node that is reserved for it.
     node: Option<usize>,
     /// The number of faults of the run, and when it last grew.
-    calm: (u64, Instant),
+    last_fault: (u64, Instant),
     /// The time that it may take without a further fault.
     time_limit: Duration,
     /// The number of operations so far. Each goes to another node than the one before.
@@ -56,7 +56,7 @@ pub(crate) struct Change<'a> {
 pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
     let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
-    (has_level && world.out.borrow().is_empty() && !world.stops.get()).then_some(layout)
+    (has_level && world.permanently_down.borrow().is_empty() && !world.is_stopping.get()).then_some(layout)
 }
 
 /// Records a change, or that it was not carried out in time. That ends the run: its members are not known then.
@@ -67,10 +67,10 @@ pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done
             return true;
         }
         // A node that stays out can hold a change up for ever.
-        Err(_) if !world.out.borrow().is_empty() => {}
+        Err(_) if !world.permanently_down.borrow().is_empty() => {}
         Err(why) => {
             world.record_missed_deadline(format!("{name}: {why}"));
-            world.stops.set(true);
+            world.is_stopping.set(true);
         }
     }
     false
@@ -103,7 +103,7 @@ impl<'a> Change<'a> {
         Self {
             world,
             node: None,
-            calm: (0, Instant::now()),
+            last_fault: (0, Instant::now()),
             time_limit: FAULT_FREE_TIMEOUT,
             operations: 0,
             refused: None,
@@ -131,10 +131,10 @@ impl<'a> Change<'a> {
         sleep(POLL_INTERVAL).await;
         let layout = self.world.layout().await?;
         let faults = self.world.faults.borrow().values().sum();
-        if faults != self.calm.0 {
-            self.calm = (faults, Instant::now());
+        if faults != self.last_fault.0 {
+            self.last_fault = (faults, Instant::now());
         }
-        if self.calm.1.elapsed() > self.time_limit {
+        if self.last_fault.1.elapsed() > self.time_limit {
             let nodes = layout.nodes.iter().map(|node| format!("node {} is {}", node.node, node.standing.name()));
             let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
             return Err(format!("waited {:?} without a fault until {aim}: {}", self.time_limit, seen.join("; ")));

@@ -78,13 +78,13 @@ pub(crate) struct World {
     pub(crate) arcs: RefCell<Arcs>,
     pub(crate) changes: Changes,
     /// Set when no more faults may begin.
-    pub(crate) stops: Cell<bool>,
+    pub(crate) is_stopping: Cell<bool>,
     /// Nodes under a fault of their process or disk. A node has only one such fault at a time.
-    taken: RefCell<BTreeSet<usize>>,
+    reserved: RefCell<BTreeSet<usize>>,
     /// Nodes that may end by themselves now.
-    pub(crate) may_end: RefCell<BTreeSet<usize>>,
+    pub(crate) may_exit: RefCell<BTreeSet<usize>>,
     /// Nodes that stay out for the rest of the run.
-    pub(crate) out: RefCell<BTreeSet<usize>>,
+    pub(crate) permanently_down: RefCell<BTreeSet<usize>>,
     /// How many faults of each name were made.
     pub(crate) faults: RefCell<BTreeMap<String, u64>>,
     /// When the earliest of these faults began.
@@ -94,12 +94,12 @@ pub(crate) struct World {
     /// Ctrl-C reaches the nodes too, so their failures after it mean nothing.
     pub(crate) is_interrupted: Cell<bool>,
     /// How often each node has ended by itself.
-    pub(crate) deaths: RefCell<BTreeMap<usize, u32>>,
+    pub(crate) unexpected_exits: RefCell<BTreeMap<usize, u32>>,
     /// The maximum memory of each node.
     pub(crate) resident_bytes_max: RefCell<BTreeMap<usize, u64>>,
     probes: Cell<u64>,
     /// The number of faults that were begun, and of those that are not over.
-    begun: Cell<(u64, u64)>,
+    fault_rounds: Cell<(u64, u64)>,
 }
 
 /// Blocked traffic, to be unblocked.
@@ -129,7 +129,7 @@ impl SoleFault {
 
 impl Drop for NodeReservation<'_> {
     fn drop(&mut self) {
-        self.world.taken.borrow_mut().remove(&self.node);
+        self.world.reserved.borrow_mut().remove(&self.node);
     }
 }
 
@@ -150,19 +150,19 @@ impl World {
             findings: RefCell::default(),
             arcs: RefCell::default(),
             changes: Changes::default(),
-            stops: Cell::new(false),
-            taken: RefCell::default(),
-            may_end: RefCell::default(),
-            out: RefCell::default(),
+            is_stopping: Cell::new(false),
+            reserved: RefCell::default(),
+            may_exit: RefCell::default(),
+            permanently_down: RefCell::default(),
             faults: RefCell::default(),
             first_fault_micros: Cell::default(),
             failovers: RefCell::default(),
             outcome: RefCell::default(),
             is_interrupted: Cell::new(false),
-            deaths: RefCell::default(),
+            unexpected_exits: RefCell::default(),
             resident_bytes_max: RefCell::default(),
             probes: Cell::new(PROBES_FROM),
-            begun: Cell::default(),
+            fault_rounds: Cell::default(),
         }
     }
 
@@ -172,9 +172,9 @@ impl World {
 
     /// Reserves a node, if it is free and runs.
     pub(crate) fn reserve(&self, node: usize) -> Option<NodeReservation<'_>> {
-        let free = self.cluster.borrow().is_running(node) && !self.out.borrow().contains(&node);
+        let free = self.cluster.borrow().is_running(node) && !self.permanently_down.borrow().contains(&node);
         // Made only if the node was free, since dropping it frees the node.
-        (free && self.taken.borrow_mut().insert(node)).then(|| NodeReservation { world: self, node })
+        (free && self.reserved.borrow_mut().insert(node)).then(|| NodeReservation { world: self, node })
     }
 
     /// Reserves any node.
@@ -191,19 +191,19 @@ impl World {
 
     /// A nemesis begins a round.
     pub(crate) fn begin_round(&self) {
-        let (begun, now) = self.begun.get();
-        self.begun.set((begun + 1, now + 1));
+        let (begun, now) = self.fault_rounds.get();
+        self.fault_rounds.set((begun + 1, now + 1));
     }
 
     /// A nemesis has ended a round.
     pub(crate) fn end_round(&self) {
-        let (begun, now) = self.begun.get();
-        self.begun.set((begun, now.saturating_sub(1)));
+        let (begun, now) = self.fault_rounds.get();
+        self.fault_rounds.set((begun, now.saturating_sub(1)));
     }
 
     /// The number of rounds that were begun.
     pub(crate) fn faults_begun(&self) -> u64 {
-        self.begun.get().0
+        self.fault_rounds.get().0
     }
 
     /// The number of faults that were recorded.
@@ -213,7 +213,7 @@ impl World {
 
     /// The number of rounds that are not over.
     pub(crate) fn active_faults(&self) -> u64 {
-        self.begun.get().1
+        self.fault_rounds.get().1
     }
 
     /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
@@ -248,7 +248,7 @@ impl World {
     /// Waits for this time, or until the run ends.
     pub(crate) async fn hold(&self, time: Duration) {
         let began = Instant::now();
-        while began.elapsed() < time && !self.stops.get() {
+        while began.elapsed() < time && !self.is_stopping.get() {
             sleep(POLL_INTERVAL.min(time.saturating_sub(began.elapsed()))).await;
         }
     }
@@ -293,7 +293,7 @@ impl World {
     pub(crate) fn kill(&self, nodes: &[usize]) {
         let ended = self.cluster.borrow_mut().kill(nodes);
         for (node, status) in ended {
-            if !self.may_end.borrow().contains(&node) {
+            if !self.may_exit.borrow().contains(&node) {
                 let words = self.cluster.borrow().log_tail(node);
                 self.record_violation(format!(
                     "node {node} had ended by itself with {status} when it was to be killed: {words}"
@@ -334,7 +334,7 @@ impl World {
 
         for node in &status.nodes {
             let number = self.cluster.borrow().node_of(node.node.0);
-            if number.is_some_and(|number| self.out.borrow().contains(&number)) {
+            if number.is_some_and(|number| self.permanently_down.borrow().contains(&number)) {
                 continue;
             }
             match &node.report {

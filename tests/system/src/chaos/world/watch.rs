@@ -16,7 +16,7 @@ use super::World;
 /// Pause between two looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that ended by itself this often is not started again.
-const DEATHS_MAX: u32 = 3;
+const UNEXPECTED_EXITS_MAX: u32 = 3;
 /// Pause between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -63,19 +63,19 @@ pub(crate) fn handle_unexpected_exits(world: &World) {
     }
 
     for node in world.nodes() {
-        if world.may_end.borrow().contains(&node) || world.out.borrow().contains(&node) {
+        if world.may_exit.borrow().contains(&node) || world.permanently_down.borrow().contains(&node) {
             continue;
         }
         let ended = world.cluster.borrow_mut().take_exit_status(node);
         if let Some(status) = ended {
             let words = world.cluster.borrow().log_tail(node);
             world.record_violation(format!("node {node} ended by itself with {status}: {words}"));
-            let mut deaths = world.deaths.borrow_mut();
+            let mut deaths = world.unexpected_exits.borrow_mut();
             let deaths = deaths.entry(node).or_default();
             *deaths += 1;
-            if *deaths == DEATHS_MAX {
+            if *deaths == UNEXPECTED_EXITS_MAX {
                 world.record_violation(format!("node {node} is not started again"));
-                world.out.borrow_mut().insert(node);
+                world.permanently_down.borrow_mut().insert(node);
                 continue;
             }
             if let Err(error) = world.cluster.borrow_mut().spawn(node) {

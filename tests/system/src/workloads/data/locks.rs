@@ -42,8 +42,8 @@ struct Record {
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     token: u64,
-    asked: Duration,
-    got: Duration,
+    requested_at: Duration,
+    granted_at: Duration,
 }
 
 struct Contender {
@@ -86,12 +86,12 @@ async fn contend(task: Task, number: usize) -> Record {
 impl Contender {
     /// Takes the lock with a guard, writes and releases it. Returns whether it got the lock.
     async fn hold(&mut self) -> bool {
-        let asked = self.task.now();
+        let requested_at = self.task.now();
         let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
         let Ok(guard) = self.task.record_failure(result) else { return false };
         let token = guard.token();
         let fence = Transaction::new().fence(&guard);
-        self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
+        self.record.grants.push(Grant { token: token.0, requested_at, granted_at: self.task.now() });
         for _ in 0..self.task.random.u32(1..=3) {
             self.write(&fence, token).await;
         }
@@ -106,13 +106,13 @@ impl Contender {
 
     /// Takes the lock, stalls past its time to live, and writes on. Returns whether it got the lock.
     async fn stall(&mut self) -> bool {
-        let asked = self.task.now();
+        let requested_at = self.task.now();
         let put = self.task.client().put(&self.lock, "stalls").if_absent().ttl(TTL).durability(Durability::Sync);
         let result = put.await;
         let Some(token) = self.task.record_failure(result).ok().and_then(|receipt| receipt.revision) else {
             return false;
         };
-        self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
+        self.record.grants.push(Grant { token: token.0, requested_at, granted_at: self.task.now() });
         self.record.stalls += 1;
         let fence = Transaction::new().require(&self.lock, token);
         self.write(&fence, token).await;
@@ -173,8 +173,9 @@ fn judge(locks: &[Record]) -> Finding {
             let later = grants.get(grants.partition_point(|grant| grant.token <= token));
             if revision <= token || grants.binary_search_by_key(&token, |grant| grant.token).is_err() {
                 finding.record_violation(format!("{write}, when no holder had that token"));
-            } else if let Some(Grant { token, got, .. }) = later.filter(|later| later.token <= revision) {
-                finding.record_violation(format!("{write}, after a later holder got token {token} at {got:.3?}"));
+            } else if let Some(Grant { token, granted_at, .. }) = later.filter(|later| later.token <= revision) {
+                finding
+                    .record_violation(format!("{write}, after a later holder got token {token} at {granted_at:.3?}"));
             }
         }
     }
@@ -185,19 +186,19 @@ fn judge(locks: &[Record]) -> Finding {
 fn judge_tokens(lock: usize, grants: &[Grant], finding: &mut Finding) {
     let Some(mut latest) = grants.first() else { return };
     for (before, grant) in grants.iter().zip(&grants[1..]) {
-        let Grant { token, got, .. } = grant;
+        let Grant { token, granted_at, .. } = grant;
         if before.token == *token {
             finding.record_violation(format!(
-                "lock{lock}: two holders got token {token}, at {:.3?} and {got:.3?}",
-                before.got
+                "lock{lock}: two holders got token {token}, at {:.3?} and {granted_at:.3?}",
+                before.granted_at
             ));
-        } else if *got < latest.asked {
+        } else if *granted_at < latest.requested_at {
             finding.record_violation(format!(
-                "lock{lock}: a holder had token {token} at {got:.3?}, and one that asked at {:.3?} got the lower {}",
-                latest.asked, latest.token
+                "lock{lock}: a holder had token {token} at {granted_at:.3?}, and one that asked at {:.3?} got the lower {}",
+                latest.requested_at, latest.token
             ));
         }
-        if grant.asked > latest.asked {
+        if grant.requested_at > latest.requested_at {
             latest = grant;
         }
     }
@@ -211,8 +212,11 @@ mod tests {
 
     /// Each grant is a token with the seconds of its call and its answer.
     fn record(grants: &[(u64, u64, u64)], writes: &[(u64, u64)]) -> Record {
-        let grant =
-            |&(token, asked, got)| Grant { token, asked: Duration::from_secs(asked), got: Duration::from_secs(got) };
+        let grant = |&(token, asked, got)| Grant {
+            token,
+            requested_at: Duration::from_secs(asked),
+            granted_at: Duration::from_secs(got),
+        };
         let grants = grants.iter().map(grant).collect();
         Record { grants, writes: writes.to_vec(), acknowledged: writes.len(), stalls: 1, refused: 1 }
     }

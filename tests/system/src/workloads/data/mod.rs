@@ -81,7 +81,7 @@ struct SharedState {
     /// The beginning of all keys.
     prefix: String,
     began: Instant,
-    stops: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl DataLoad {
@@ -102,7 +102,7 @@ impl DataLoad {
             clients: clients.to_vec(),
             prefix: format!("kv-check/{:016x}/", fastrand::u64(..)),
             began: Instant::now(),
-            stops: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         });
         let mut random = fastrand::Rng::with_seed(seed);
         let mut task = |name| Task { common: common.clone(), name, random: random.fork(), failures: Arc::default() };
@@ -147,7 +147,7 @@ impl DataLoad {
     /// # Errors
     /// If a task panicked.
     pub async fn finish(&mut self) -> Result<Vec<Finding>, String> {
-        self.common.stops.store(true, Ordering::Relaxed);
+        self.common.is_stopping.store(true, Ordering::Relaxed);
         let mut findings = Vec::new();
         for workload in self.workloads.drain(..) {
             findings.push(workload.await.map_err(|error| format!("a workload of --data failed: {error}"))?);
@@ -212,7 +212,7 @@ impl Task {
     }
 
     fn is_stopping(&self) -> bool {
-        self.common.stops.load(Ordering::Relaxed)
+        self.common.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Pauses, and says whether the task should make another call.

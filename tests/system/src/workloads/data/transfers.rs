@@ -20,7 +20,7 @@ pub(super) const BALANCE: i64 = 100;
 /// The sum of the accounts of a bank.
 const SUM: i64 = BALANCE * ACCOUNTS as i64;
 /// Number of tasks that transfer within each bank, and of those that raise each counter.
-const RIVALS: usize = 2;
+const CONTENDING_TASKS: usize = 2;
 /// Number of counters.
 const COUNTERS: usize = 2;
 
@@ -98,7 +98,7 @@ pub(super) async fn open_accounts(task: &mut Task, accounts: &[String]) -> Resul
 
 pub(super) async fn run(mut task: Task) -> Finding {
     let auditors = join_all((0..BANKS).map(|bank| audit(task.fork(), bank)));
-    let movers = join_all((0..BANKS * RIVALS).map(|mover| transfer(task.fork(), mover)));
+    let movers = join_all((0..BANKS * CONTENDING_TASKS).map(|mover| transfer(task.fork(), mover)));
     let counters = join_all((0..COUNTERS).map(|counter| count(task.fork(), counter)));
     let (audits, transfers, counters) = tokio::join!(auditors, movers, counters);
     let end = task.scan().await;
@@ -156,7 +156,7 @@ pub(super) async fn add_to_each(client: Client, steps: Vec<(String, i64)>) -> kv
 
 async fn count(mut task: Task, counter: usize) -> Tally {
     let key = task.key(&format!("counter/{counter}"));
-    let results = join_all((0..RIVALS).map(|_| increment(task.fork(), key.clone()))).await;
+    let results = join_all((0..CONTENDING_TASKS).map(|_| increment(task.fork(), key.clone()))).await;
     let mut tally = Tally { key, ..Tally::default() };
     results.into_iter().flatten().for_each(|result| tally.add(result));
     tally

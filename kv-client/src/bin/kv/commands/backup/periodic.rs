@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A prune lists all files and reads all manifests, so most runs do without.
-const PRUNE_EVERY: Duration = Duration::from_secs(5 * 60);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Maximum delay between a failed run and its retry.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -139,7 +139,7 @@ impl LastPrune {
 
     /// Whether the next run may do without a prune. A store never gets more than twice the backups of `--keep`.
     fn is_recent(self, keep: usize) -> bool {
-        self.began.elapsed() < PRUNE_EVERY && (keep == 0 || self.runs_since + 1 < keep)
+        self.began.elapsed() < PRUNE_INTERVAL && (keep == 0 || self.runs_since + 1 < keep)
     }
 }
 

@@ -85,19 +85,19 @@ struct PreparedRestore {
     is_foreign: bool,
 }
 
-pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Result<(), Exit> {
-    let Some(url) = wanted.url.as_ref().filter(|_| !wanted.cancel) else { return cancel(common, output).await };
-    let session = Session::new(&wanted.timeout).for_reading(&wanted.reading)?;
+pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Result<(), Exit> {
+    let Some(url) = args.url.as_ref().filter(|_| !args.cancel) else { return cancel(common, output).await };
+    let session = Session::new(&args.timeout).for_reading(&args.reading)?;
     let store = session.open(url).await?;
     let client = common.connect().await?;
 
-    let prepared = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
-    prepared.check_has_keys(&wanted).map_err(unchanged)?;
-    let new_users = if wanted.with_users { print_new_users(&client, &prepared.verified).await? } else { Vec::new() };
-    if wanted.dry_run {
-        return prepared.print_dry_run(&wanted, &new_users, output);
+    let prepared = prepare(&session, &store, &client, &args).await.map_err(unchanged)?;
+    prepared.check_has_keys(&args).map_err(unchanged)?;
+    let new_users = if args.with_users { print_new_users(&client, &prepared.verified).await? } else { Vec::new() };
+    if args.dry_run {
+        return prepared.print_dry_run(&args, &new_users, output);
     }
-    if (prepared.needs_consent() || !new_users.is_empty()) && !wanted.yes {
+    if (prepared.needs_consent() || !new_users.is_empty()) && !args.yes {
         confirm(&prepared.backup)?;
     }
 
@@ -110,7 +110,7 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
              `kv restore --cancel` gives it up."
         ),
     };
-    let writing = prepared.write(&client, wanted.with_users);
+    let writing = prepared.write(&client, args.with_users);
     let (written, users, mut left_out) = session.with_progress_and_cleanup(writing).await.map_err(stopped(&state))?;
     left_out.iter().for_each(|sentence| eprintln!("kv: {sentence}"));
     left_out.extend(prepared.left_out());
@@ -124,19 +124,14 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
 }
 
 /// Chooses and proves the backup, and compares it with the cluster.
-async fn prepare(
-    session: &Session,
-    store: &Store,
-    client: &Client,
-    wanted: &Restore,
-) -> Result<PreparedRestore, Error> {
+async fn prepare(session: &Session, store: &Store, client: &Client, args: &Restore) -> Result<PreparedRestore, Error> {
     let cluster = client.cluster_id().await?;
-    let selection = wanted.selection();
-    let backup = session.with_progress(store.find_for(wanted.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
+    let selection = args.selection();
+    let backup = session.with_progress(store.find_for(args.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
     if selection.is_none() {
         check_restore(client, &backup).await?;
     }
-    if !wanted.dry_run {
+    if !args.dry_run {
         match session.with_progress(store.pin(&backup)).await {
             Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove this backup meanwhile."),
             pinned => pinned?,
@@ -144,20 +139,20 @@ async fn prepare(
     }
 
     let verifying =
-        async { if wanted.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
+        async { if args.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
     let verified = session.with_progress(verifying).await?;
     let is_foreign = cluster != backup.cluster;
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
     let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has whole shards" };
     eprintln!("{} {state}: {} of {origin}", name(&backup), counted(verified.keys()));
-    if !matches!(wanted.at, Some(At::Id(_))) {
+    if !matches!(args.at, Some(At::Id(_))) {
         eprintln!("to repeat this restore or add to it, use --at {}", backup.id);
     }
 
     let mut prepared = PreparedRestore { backup, verified, plan: None, is_foreign };
     if let Some(selection) = selection {
         let plan = session.with_progress(prepared.verified.plan(client, selection)).await?;
-        print_preview(plan.preview(), wanted);
+        print_preview(plan.preview(), args);
         warn_if_no_effect(plan.preview());
         prepared.plan = Some(plan);
     } else {
@@ -177,9 +172,9 @@ impl PreparedRestore {
     }
 
     /// An empty backup must not pass for the one that brings the keys back. But only its users may be wanted.
-    fn check_has_keys(&self, wanted: &Restore) -> Result<(), Error> {
+    fn check_has_keys(&self, args: &Restore) -> Result<(), Error> {
         let keys = self.preview().map_or(self.verified.keys(), |preview| preview.keys);
-        let is_for_users = wanted.with_users && (self.verified.keys() > 0 || matches!(wanted.at, Some(At::Id(_))));
+        let is_for_users = args.with_users && (self.verified.keys() > 0 || matches!(args.at, Some(At::Id(_))));
         if keys > 0 || is_for_users {
             return Ok(());
         }
@@ -197,11 +192,11 @@ impl PreparedRestore {
         self.preview().is_some_and(|preview| self.is_foreign || preview.overwritten + preview.other_ttls > 0)
     }
 
-    fn print_dry_run(&self, wanted: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
+    fn print_dry_run(&self, args: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
         let keys = self.verified.keys();
         let into_empty = Preview { keys, missing: keys, ..Preview::default() };
         let preview = self.preview().unwrap_or(&into_empty);
-        let to_write = if wanted.only_missing { preview.missing } else { preview.keys };
+        let to_write = if args.only_missing { preview.missing } else { preview.keys };
         match output.format {
             Format::Json => output.line(json!({
                 "id": self.backup.id, "dry_run": true, "would_write": to_write, "missing": preview.missing,
@@ -239,9 +234,9 @@ fn unchanged(error: Error) -> Exit {
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
-fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, wanted: &Restore) {
-    let which = if wanted.key.is_some() { "for this key" } else { "with this prefix" };
-    if wanted.only_missing {
+fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, args: &Restore) {
+    let which = if args.key.is_some() { "for this key" } else { "with this prefix" };
+    if args.only_missing {
         return eprintln!("it has {} {which}, of which the cluster lacks {missing}", counted(*keys));
     }
 

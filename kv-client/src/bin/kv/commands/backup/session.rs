@@ -26,9 +26,9 @@ pub(super) const URLS: &str = "\
 URL is a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. An object store takes its settings from \
 environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.";
 
-const DRAW_EVERY: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two lines of progress, where standard error is no terminal.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// A longer identity file is refused.
 const IDENTITY_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -86,7 +86,7 @@ impl Session {
         let mut work = pin!(work);
         let mut told = Instant::now();
         loop {
-            let done = timeout(DRAW_EVERY, &mut work).await;
+            let done = timeout(REDRAW_INTERVAL, &mut work).await;
             for warning in self.options.tracker.take_warnings() {
                 bar.suspend(|| log(format!("kv: {warning}")));
             }
@@ -99,7 +99,7 @@ impl Session {
             bar.set_prefix(doing);
             bar.set_length(total_bytes);
             bar.set_position(done_bytes);
-            if bar.is_hidden() && told.elapsed() >= LINE_EVERY {
+            if bar.is_hidden() && told.elapsed() >= PROGRESS_LINE_INTERVAL {
                 told = Instant::now();
                 match total_bytes {
                     0 => log(doing),

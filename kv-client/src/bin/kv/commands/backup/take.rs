@@ -61,8 +61,8 @@ impl Take {
     }
 }
 
-pub(super) async fn run(common: &Common, wanted: Take, session: Session, output: &Output) -> Result<(), Exit> {
-    let url = wanted.url.unwrap_or_default();
+pub(super) async fn run(common: &Common, args: Take, session: Session, output: &Output) -> Result<(), Exit> {
+    let url = args.url.unwrap_or_default();
     if is_meant_as_subcommand(&url) && !Path::new(&url).is_dir() {
         return Err(Exit::Usage(format!(
             "`kv backup` has no subcommand `{url}`, but {}. `kv status` shows the time of the last backup.\n    \
@@ -71,15 +71,15 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
         )));
     }
     let options = BackupOptions {
-        retention: wanted.rules.retention(),
-        recipients: wanted.encrypt_to,
-        stays_encrypted: !wanted.no_encryption,
-        is_full: wanted.full,
-        is_protected: wanted.protect,
-        bytes_per_second: wanted.bytes_per_second,
+        retention: args.rules.retention(),
+        recipients: args.encrypt_to,
+        stays_encrypted: !args.no_encryption,
+        is_full: args.full,
+        is_protected: args.protect,
+        bytes_per_second: args.bytes_per_second,
         ..BackupOptions::default()
     };
-    if let Some(interval) = wanted.every {
+    if let Some(interval) = args.every {
         let series = PeriodicBackup { common, session: &session, url: &url, options: &options };
         return Box::pin(series.run(interval, output)).await;
     }

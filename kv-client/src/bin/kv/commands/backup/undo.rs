@@ -57,35 +57,35 @@ pub(crate) struct UndoCommand {
     timeout: StoreTimeout,
 }
 
-pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -> Result<(), Exit> {
-    let session = Session::new(&wanted.timeout).for_reading(&wanted.reading)?;
-    let store = session.open(&wanted.url).await?;
+pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> Result<(), Exit> {
+    let session = Session::new(&args.timeout).for_reading(&args.reading)?;
+    let store = session.open(&args.url).await?;
     let client = common.connect().await?;
 
-    let (window, undo) = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
-    let preview = match wanted.dry_run {
+    let (window, undo) = prepare(&session, &store, &client, &args).await.map_err(unchanged)?;
+    let preview = match args.dry_run {
         true => list_keys(&session, &undo, &client, output).await?,
         false => session.with_progress(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
     };
-    print_preview(&window, &preview, &wanted.url);
-    explain_no_changes(&undo, &preview, &wanted);
-    warn_if_window_too_wide(&window, &wanted);
-    warn_if_open_ended(&window, &wanted);
+    print_preview(&window, &preview, &args.url);
+    explain_no_changes(&undo, &preview, &args);
+    warn_if_window_too_wide(&window, &args);
+    warn_if_open_ended(&window, &args);
 
-    if preview.changed > 0 && !wanted.skip_changed {
+    if preview.changed > 0 && !args.skip_changed {
         print_json(&window, &preview, false, output)?;
         let advice =
             format!("nothing was written; --skip-changed undoes the other {}, with {}", preview.undone, ends(&window));
         return Err(Exit::Status(CONFLICT, Some(advice)));
     }
-    if wanted.dry_run {
+    if args.dry_run {
         eprintln!("{} would be undone; nothing was written", counted(preview.undone));
         return print_json(&window, &preview, false, output);
     }
 
     let mut report = preview.clone();
     if preview.undone > 0 {
-        if !wanted.yes {
+        if !args.yes {
             confirm(preview.undone, &window)?;
         }
         let state = format!("Some keys may be undone. To finish, run the command again with {}.", ends(&window));
@@ -96,7 +96,7 @@ pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -
         print_changed_keys(&report);
     }
     print_json(&window, &report, true, output)?;
-    if report.changed > 0 && !wanted.skip_changed {
+    if report.changed > 0 && !args.skip_changed {
         let advice = format!("{}; --dry-run lists them, with {}", summary(&report), ends(&window));
         return Err(Exit::Status(CONFLICT, Some(advice)));
     }
@@ -108,10 +108,10 @@ async fn prepare(
     session: &Session,
     store: &Store,
     client: &Client,
-    wanted: &UndoCommand,
+    args: &UndoCommand,
 ) -> Result<(Window, Undo), Error> {
     let cluster = client.cluster_id().await?;
-    let window = session.with_progress(store.window(&wanted.from, &wanted.to, cluster)).await?;
+    let window = session.with_progress(store.window(&args.from, &args.to, cluster)).await?;
 
     // Also for a dry run, whose reader will come back with these ids.
     for backup in [&window.earlier, &window.later] {
@@ -121,7 +121,7 @@ async fn prepare(
         }
     }
 
-    let undo = session.with_progress(store.compare(&window, wanted.prefix.as_encoded_bytes())).await?;
+    let undo = session.with_progress(store.compare(&window, args.prefix.as_encoded_bytes())).await?;
     Ok((window, undo))
 }
 
@@ -209,12 +209,12 @@ fn shell_word(word: &str) -> String {
 }
 
 /// Explains an empty result, which would otherwise look like a repair.
-fn explain_no_changes(undo: &Undo, preview: &UndoReport, wanted: &UndoCommand) {
+fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     let UndoReport { deleted, overwritten, created, expiring, parts, tickets, .. } = *preview;
     if deleted + overwritten + created + expiring + parts + tickets > 0 {
         return;
     }
-    let prefix = shown(wanted.prefix.as_encoded_bytes());
+    let prefix = shown(args.prefix.as_encoded_bytes());
     if undo.has_keys() {
         eprintln!("no key with the prefix \"{prefix}\" changed in this window; check --from and --to");
     } else {
@@ -223,8 +223,8 @@ fn explain_no_changes(undo: &Undo, preview: &UndoReport, wanted: &UndoCommand) {
 }
 
 /// Warns that the newest backup is not the end of the mistake: it may contain later good writes, or miss bad ones.
-fn warn_if_open_ended(window: &Window, wanted: &UndoCommand) {
-    if wanted.to != WindowEnd::Backup(At::Newest) {
+fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
+    if args.to != WindowEnd::Backup(At::Newest) {
         return;
     }
     let age_secs = window.later.time.elapsed().unwrap_or_default().as_secs();
@@ -235,7 +235,7 @@ fn warn_if_open_ended(window: &Window, wanted: &UndoCommand) {
     );
     eprintln!(
         "the newest backup is {age} old; if the mistake continued after it, first take a backup with `kv backup {}`",
-        shell_word(&wanted.url)
+        shell_word(&args.url)
     );
     if age_secs >= EXCESS_SECS_MIN {
         eprintln!("warning: wrong writes of the last {age} are neither counted nor undone");
@@ -243,15 +243,15 @@ fn warn_if_open_ended(window: &Window, wanted: &UndoCommand) {
 }
 
 /// The backups around a time may be far from it, above all once those nearby are pruned.
-fn warn_if_window_too_wide(window: &Window, wanted: &UndoCommand) {
+fn warn_if_window_too_wide(window: &Window, args: &UndoCommand) {
     let secs_between =
         |earlier: SystemTime, later: SystemTime| later.duration_since(earlier).unwrap_or_default().as_secs();
-    if let WindowEnd::Time(from) = &wanted.from
+    if let WindowEnd::Time(from) = &args.from
         && let secs @ EXCESS_SECS_MIN.. = secs_between(window.earlier.time, *from.start())
     {
         eprintln!("no backup is nearer, so the window begins {} before --from", span(secs));
     }
-    if let WindowEnd::Time(to) = &wanted.to
+    if let WindowEnd::Time(to) = &args.to
         && let secs @ EXCESS_SECS_MIN.. = secs_between(*to.end(), window.later.time)
     {
         eprintln!("no backup is nearer, so the window ends {} after --to", span(secs));

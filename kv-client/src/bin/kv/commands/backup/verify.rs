@@ -25,22 +25,22 @@ pub(super) struct Verify {
     reading: Reading,
 }
 
-pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Result<(), Exit> {
-    let session = session.for_reading(&wanted.reading)?;
-    let store = session.open(&wanted.url).await?;
+pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Result<(), Exit> {
+    let session = session.for_reading(&args.reading)?;
+    let store = session.open(&args.url).await?;
     let mut backups = Vec::new();
-    if wanted.at.is_none() {
+    if args.at.is_none() {
         backups = session.with_progress(store.list()).await.map_err(stopped(""))?;
     }
     if backups.is_empty() {
-        backups.push(session.with_progress(store.find(wanted.at.as_ref().unwrap_or(&At::Newest))).await);
+        backups.push(session.with_progress(store.find(args.at.as_ref().unwrap_or(&At::Newest))).await);
     }
 
     let mut whole = Vec::new();
     let mut errors = Vec::new();
     for backup in backups {
-        let id = backup.as_ref().ok().filter(|_| wanted.at.is_none()).map(|backup| backup.id.clone());
-        match session.with_progress(verify_backup(&store, backup, wanted.reading.has_identity())).await {
+        let id = backup.as_ref().ok().filter(|_| args.at.is_none()).map(|backup| backup.id.clone());
+        match session.with_progress(verify_backup(&store, backup, args.reading.has_identity())).await {
             Err(Error::Store(_)) if is_removed(&store, id.as_deref()).await => {
                 eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
             }

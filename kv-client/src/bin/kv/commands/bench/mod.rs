@@ -26,7 +26,7 @@ use crate::{
     output::{Output, exit::Exit},
 };
 use failures::Failures;
-use progress::{LOOK_EVERY, Progress};
+use progress::{Progress, UPDATE_INTERVAL};
 use usage::{Usage, UsageSample};
 
 /// One measurement.
@@ -116,7 +116,7 @@ async fn measure_fixed_count(
         tokio::select! {
             () = load.until_counted() => break,
             _interrupted = &mut interrupt => break,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(UPDATE_INTERVAL) => {}
         }
         progress.show(began.elapsed(), load);
     }
@@ -131,9 +131,9 @@ async fn measure_fixed_count(
 async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let warming = Progress::of_time(options.warm_up);
     warming.phase("warming up".to_owned());
-    let mut goes_on = measure_window(load, options.warm_up, &warming).await.1;
+    let mut should_continue = measure_window(load, options.warm_up, &warming).await.1;
     warming.clear();
-    if !goes_on {
+    if !should_continue {
         return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
     }
 
@@ -146,8 +146,8 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
         let after = UsageSample::take(&target.client).await?;
         measured.push(Measurement { window, usage: Usage::between(&before, &after) });
         before = after;
-        goes_on &= uninterrupted;
-        if !goes_on {
+        should_continue &= uninterrupted;
+        if !should_continue {
             break;
         }
     }
@@ -165,7 +165,7 @@ async fn measure_window(load: &Load, length: Duration, progress: &Progress) -> (
     while Instant::now() < until {
         tokio::select! {
             _interrupted = &mut interrupt => return (load.end(began), false),
-            () = tokio::time::sleep(LOOK_EVERY.min(until.saturating_duration_since(Instant::now()))) => {}
+            () = tokio::time::sleep(UPDATE_INTERVAL.min(until.saturating_duration_since(Instant::now()))) => {}
         }
         progress.show(began.elapsed(), load);
     }

@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use kv_client::load::Load;
 
 /// Time between two updates of the line.
-pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
+pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The progress line.
 #[derive(Debug)]

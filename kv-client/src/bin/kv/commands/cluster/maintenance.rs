@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Time between two looks at the cluster, with `--wait`.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
@@ -95,8 +95,8 @@ pub(super) async fn can_stop(
             return Err(Exit::Usage(format!("the cluster has no node {node}; see `kv node list`")));
         }
         let needing = detail.shards_that_need(node);
-        if !needing.is_empty() && began.elapsed() + LOOK_EVERY <= wait {
-            tokio::time::sleep(LOOK_EVERY).await;
+        if !needing.is_empty() && began.elapsed() + POLL_INTERVAL <= wait {
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
 

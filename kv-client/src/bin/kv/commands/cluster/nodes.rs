@@ -113,14 +113,15 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         NodeCommand::Drain { node, wait, cancel: false } => {
             let begun = format!("node {node} is being drained");
             let done = format!("node {node} holds no replica any more");
-            submit(admin.drain(node), wait, OperationMessages { begun, done, look: "kv node list" }, output).await
+            submit(admin.drain(node), wait, OperationMessages { begun, done, status_command: "kv node list" }, output)
+                .await
         }
         NodeCommand::Drain { node, wait, cancel: true } => {
             let done = format!("node {node} takes replicas again");
             submit(
                 admin.cancel_drain(node),
                 wait,
-                OperationMessages { begun: done.clone(), done, look: "kv node list" },
+                OperationMessages { begun: done.clone(), done, status_command: "kv node list" },
                 output,
             )
             .await
@@ -161,7 +162,7 @@ async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>,
             submit(
                 admin.cancel_drain(*last),
                 wait,
-                OperationMessages { begun: done.clone(), done, look: "kv node list" },
+                OperationMessages { begun: done.clone(), done, status_command: "kv node list" },
                 output,
             )
             .await
@@ -243,7 +244,7 @@ async fn remove(
     let told = OperationMessages {
         begun: format!("{nodes_are} being removed"),
         done: format!("{nodes_are} removed"),
-        look: "kv node list",
+        status_command: "kv node list",
     };
     submit(removal, wait, told, output).await
 }

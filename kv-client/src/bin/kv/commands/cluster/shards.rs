@@ -73,7 +73,7 @@ pub(crate) enum ShardCommand {
 /// Runs a subcommand.
 pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output) -> Result<(), Exit> {
     let admin = common.connect().await?.admin();
-    let look = "kv shard list";
+    let status_command = "kv shard list";
 
     match command {
         ShardCommand::List => {
@@ -103,7 +103,8 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             let replica = format!("the replica of {}", sentence_name(shard));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
-            submit(admin.move_replica(shard, from, to), wait, OperationMessages { begun, done, look }, output).await
+            submit(admin.move_replica(shard, from, to), wait, OperationMessages { begun, done, status_command }, output)
+                .await
         }
         ShardCommand::Split { shard, again, once, wait } => {
             let name = sentence_name(shard);
@@ -119,13 +120,19 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
 
             let begun = format!("{name} is being split");
             let done = format!("{name} is split in two");
-            submit(admin.split(shard), wait, OperationMessages { begun, done, look }, output).await
+            submit(admin.split(shard), wait, OperationMessages { begun, done, status_command }, output).await
         }
         ShardCommand::Transfer { shard, to, wait } => {
             let name = sentence_name(shard);
             let begun = format!("node {to} is to lead {name}");
             let done = format!("node {to} leads {name}");
-            submit(admin.transfer_leadership(shard, to), wait, OperationMessages { begun, done, look }, output).await
+            submit(
+                admin.transfer_leadership(shard, to),
+                wait,
+                OperationMessages { begun, done, status_command },
+                output,
+            )
+            .await
         }
     }
 }

@@ -28,13 +28,13 @@ pub(crate) struct Status {
 }
 
 /// Time between two requests, with `--wait`.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the cluster. With `--wait`, waits until every shard has a leader, all nodes have caught up and no restore keeps the
 /// cluster closed, or until the time is up.
-pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Result<(), Exit> {
-    let mut display = wanted.wait.map(|_| Display::new("waiting"));
-    let detail = poll(common, &wanted, display.as_mut()).await;
+pub(crate) async fn run(common: &Common, args: Status, output: &Output) -> Result<(), Exit> {
+    let mut display = args.wait.map(|_| Display::new("waiting"));
+    let detail = poll(common, &args, display.as_mut()).await;
     display.iter().for_each(Display::clear);
     let detail = detail?;
 
@@ -47,11 +47,11 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
     let leaderless: Vec<_> = status.shards.iter().filter(|shard| shard.leader.is_none()).map(shard_name).collect();
     if !leaderless.is_empty() {
         let message = format!("no leader: shard {}; a majority of its replicas must run", leaderless.join(", "));
-        return Err(Exit::NotReady { message, waited: wanted.wait.is_some() });
+        return Err(Exit::NotReady { message, waited: args.wait.is_some() });
     }
 
-    if let Some(wait) = wanted.wait
-        && let Some(awaited) = unmet_conditions(&detail, wanted.settled)
+    if let Some(wait) = args.wait
+        && let Some(awaited) = unmet_conditions(&detail, args.settled)
     {
         let lacks = match (status.is_whole(), detail.is_caught_up()) {
             _ if detail.layout.restoring.is_some() => "the cluster was still closed",
@@ -66,9 +66,9 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
 }
 
 /// Looks at the cluster until nothing is awaited any more, or the time is up.
-async fn poll(common: &Common, wanted: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
+async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
     let began = Instant::now();
-    let wait = wanted.wait.unwrap_or_default();
+    let wait = args.wait.unwrap_or_default();
     let mut tell = |percent, awaited| {
         if let Some(display) = &mut display {
             display.show_wait(percent, awaited);
@@ -77,7 +77,7 @@ async fn poll(common: &Common, wanted: &Status, mut display: Option<&mut Display
 
     let mut connecting = std::pin::pin!(common.builder().deadline(wait.max(common.timeout)).connect());
     let client = loop {
-        match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
+        match tokio::time::timeout(POLL_INTERVAL, &mut connecting).await {
             Ok(client) => break client?,
             Err(_) => tell(0, format!("no node at {} serves yet", common.endpoints)),
         }
@@ -86,14 +86,14 @@ async fn poll(common: &Common, wanted: &Status, mut display: Option<&mut Display
     let mut most = 1;
     loop {
         let detail = client.detailed_status().await?;
-        let awaited = unmet_conditions(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
+        let awaited = unmet_conditions(&detail, args.settled).filter(|_| began.elapsed() + POLL_INTERVAL <= wait);
         let Some(awaited) = awaited else { return Ok(detail) };
 
         // The bar measures against the most steps that were ever left, and stays below 100 % while anything is awaited.
-        let left = steps_left(&detail, wanted.settled);
+        let left = steps_left(&detail, args.settled);
         most = most.max(left);
         tell((100 * (most - left) / most).min(99), awaited);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

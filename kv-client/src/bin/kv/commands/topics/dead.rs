@@ -69,12 +69,12 @@ pub(super) async fn list(client: &Client, groups: Groups, output: &Output) -> Re
 pub(super) async fn change(
     client: &Client,
     chosen: Chosen,
-    fate: DeadLetterAction,
+    action: DeadLetterAction,
     output: &Output,
 ) -> Result<(), Exit> {
     let (topic, names) = chosen.groups.find(client).await?;
     let groups: Vec<_> = names.iter().map(|name| topic.group(name)).collect();
-    if let DeadLetterAction::Discard { is_confirmed } = fate {
+    if let DeadLetterAction::Discard { is_confirmed } = action {
         let which = if chosen.message.is_empty() { "the" } else { "these" };
         confirm(is_confirmed || names.is_empty(), &format!("Discard {which} dead messages of {}?", names.join(", ")))?;
     }
@@ -82,19 +82,19 @@ pub(super) async fn change(
     let mut changed = 0;
     if chosen.message.is_empty() {
         for group in &groups {
-            changed += fate.apply_to_all(group).await?;
+            changed += action.apply_to_all(group).await?;
         }
     }
     let mut missed = Vec::new();
     for &(partition, offset) in &chosen.message {
         let before = changed;
         for group in &groups {
-            changed += u64::from(fate.apply_to_one(group, partition, offset).await?);
+            changed += u64::from(action.apply_to_one(group, partition, offset).await?);
         }
         missed.extend((changed == before).then(|| format!("{partition}-{offset}")));
     }
 
-    let (done, or_else) = match fate {
+    let (done, or_else) = match action {
         DeadLetterAction::Retry => {
             ("retried", " A retry also fails while the group has 1,024 pending messages in that partition.")
         }

@@ -108,7 +108,7 @@ struct Register {
     /// The change that put the present value, and the value.
     held: Option<(usize, Name)>,
     /// The revision of each change, if an answer has told it.
-    told: Vec<Option<u64>>,
+    reported_revisions: Vec<Option<u64>>,
 }
 
 impl Register {
@@ -146,9 +146,9 @@ impl Register {
         };
         let changes = value.is_some() || self.held.is_some();
         if changes {
-            self.told.push(revision);
+            self.reported_revisions.push(revision);
         }
-        self.held = value.map(|value| (self.told.len() - 1, value.clone()));
+        self.held = value.map(|value| (self.reported_revisions.len() - 1, value.clone()));
         let revision_fits = revision.is_none_or(|revision| (revision != 0) == changes);
         condition_holds && previous_fits && revision_fits
     }
@@ -172,12 +172,14 @@ impl Register {
 
     /// Whether the present value can have this revision. If so, it has it from now on.
     fn try_bind_revision(&mut self, revision: u64) -> bool {
-        self.held.as_ref().is_some_and(|(change, _)| *self.told[*change].get_or_insert(revision) == revision)
+        self.held
+            .as_ref()
+            .is_some_and(|(change, _)| *self.reported_revisions[*change].get_or_insert(revision) == revision)
     }
 
     fn has_revisions(&self) -> bool {
         let mut last = 0;
-        self.told.iter().all(|revision| {
+        self.reported_revisions.iter().all(|revision| {
             let fits = revision.is_none_or(|revision| revision > last);
             last = revision.unwrap_or(last + 1);
             fits

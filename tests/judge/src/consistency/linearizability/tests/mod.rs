@@ -284,7 +284,7 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
 
         let core = shrink::shrink(operations, &verdict);
         assert!(core.operations.len() <= 4, "seed {seed}: {core:?}");
-        assert!(!core.is_cut_short, "seed {seed}: {core:?}");
+        assert!(!core.hit_step_limit, "seed {seed}: {core:?}");
         assert!(core.steps < 100_000, "seed {seed}: {} steps", core.steps);
     }
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     topic::{
-        Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, PendingDelivery, Retry, Settlement, Tuning,
-        Verdict,
+        Claimed, DEAD_MAX, Failure, Group, PENDING_MAX, PENDING_PRUNE_THRESHOLD, PendingDelivery, Retry, Settlement,
+        Tuning, Verdict,
     },
     types::{LogTime, Ttl},
 };
@@ -19,7 +19,7 @@ pub(super) struct Deliveries {
     next: u64,
     /// By their offsets. The group has settled those below `next` that are not here.
     states: BTreeMap<u64, DeliveryState>,
-    pub(super) is_turn_of_new: bool,
+    pub(super) prefers_new_message: bool,
     /// The offsets that had a timer at a rewind. Each may come once more than its state says.
     rewound: BTreeSet<u64>,
 }
@@ -171,7 +171,7 @@ impl Deliveries {
             DeliveryState::AwaitingRetry(_) => true,
             DeliveryState::Open(_) | DeliveryState::Dead => rules.listed.contains(offset),
         });
-        if times.lists_retries && !rules.is_ordered && self.open().count() > PENDING_CROWDED {
+        if times.lists_retries && !rules.is_ordered && self.open().count() > PENDING_PRUNE_THRESHOLD {
             self.states
                 .retain(|offset, state| !matches!(state, DeliveryState::Open(_)) || rules.listed.contains(offset));
         }
@@ -243,9 +243,9 @@ impl Deliveries {
 
     fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
         let choice = self.choice(rules, times);
-        let is_new_first = choice.compete && self.is_turn_of_new;
+        let is_new_first = choice.compete && self.prefers_new_message;
         let right = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
-        self.is_turn_of_new ^= choice.compete;
+        self.prefers_new_message ^= choice.compete;
 
         let is_unfair = choice.compete && [choice.retry, choice.new].contains(&Some(delivery));
         ensure(right == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {

@@ -148,7 +148,7 @@ impl Ledger {
         self.may_search = times.lists_retries && self.stored.len() > self.listed.len();
         std::mem::take(&mut self.records.expired_ids).iter().for_each(|id| _ = self.ids.remove(id));
 
-        for (key, ttl) in &step.timed {
+        for (key, ttl) in &step.ttls {
             let ttl = match Partition::of_key(key.as_bytes()) {
                 Some((_, KeyKind::Message(_))) => self.limits.age_max,
                 Some((_, KeyKind::Id)) => Some(self.tuning.dedup_window),
@@ -266,7 +266,8 @@ impl Ledger {
                         times,
                     )?;
                     if is_searching {
-                        group.is_turn_of_new = ledger.records.extra.group(name).is_some_and(|own| own.is_turn_of_new);
+                        group.prefers_new_message =
+                            ledger.records.extra.group(name).is_some_and(|own| own.new_goes_first);
                     }
                     Ok(())
                 })?;

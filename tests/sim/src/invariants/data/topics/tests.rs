@@ -62,11 +62,11 @@ impl Fixture {
     fn new() -> Self {
         let limits = Limits { messages_max: 3, drops_oldest: true, is_queue: true, ..Limits::default() };
         let head = Head { limits, groups: vec![name("a"), name("b")], ..Head::default() };
-        let mut story = Self { level: Level::NEWEST, ..Self::default() };
-        story.change(EventKind::Put, partition().head().clone(), Value::new(head.encode()).unwrap());
-        story.run(append("x")).unwrap();
-        story.run(append("y")).unwrap();
-        story
+        let mut fixture = Self { level: Level::NEWEST, ..Self::default() };
+        fixture.change(EventKind::Put, partition().head().clone(), Value::new(head.encode()).unwrap());
+        fixture.run(append("x")).unwrap();
+        fixture.run(append("y")).unwrap();
+        fixture
     }
 
     fn change(&mut self, kind: EventKind, key: Key, value: Value) {
@@ -109,7 +109,7 @@ impl Fixture {
     }
 
     fn write(&mut self, writes: Vec<PlannedWrite>) -> TopicStep {
-        let mut step = TopicStep { moment: self.moment(), writes: Vec::new(), timed: Vec::new() };
+        let mut step = TopicStep { moment: self.moment(), writes: Vec::new(), ttls: Vec::new() };
         for write in writes {
             let (kind, key, value) = match write {
                 PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => (EventKind::Put, key, value),
@@ -162,29 +162,29 @@ fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
         Fixture { level: Level::TOPIC_TIMERS, ..Fixture::new() }.forge(claim("a"), delivers(1, 1)),
         Err(IN_ORDER)
     );
-    let story = Fixture::new();
-    assert_eq!(story.ledger().received(0, 1, Some(&value("x"))), Ok(()));
+    let fixture = Fixture::new();
+    assert_eq!(fixture.ledger().received(0, 1, Some(&value("x"))), Ok(()));
     for (from, to, last) in [(0, 2, Some("y")), (0, 1, Some("y")), (1, 1, Some("x")), (0, 1, None), (2, 3, None)] {
-        assert!(story.ledger().received(from, to, last.map(value).as_ref()).is_err(), "{from} to {to}");
+        assert!(fixture.ledger().received(from, to, last.map(value).as_ref()).is_err(), "{from} to {to}");
     }
 }
 
 #[test]
 fn only_a_limit_lets_a_command_delete_a_message_that_a_group_needs() {
-    let mut story = Fixture::new();
-    let token = story.claim("a");
-    assert_eq!(story.forge(ack("a", 0, token), deletes(0)), Err(KEPT));
+    let mut fixture = Fixture::new();
+    let token = fixture.claim("a");
+    assert_eq!(fixture.forge(ack("a", 0, token), deletes(0)), Err(KEPT));
     assert_eq!(Fixture::new().forge(append("z"), deletes(0)), Err(KEPT));
-    let mut story = Fixture::new();
-    assert_eq!((story.run(append("z")), story.run(append("pushes x out"))), (Ok(()), Ok(())));
-    assert_eq!(story.forge(append("pushes y out"), deletes(2)), Err(KEPT));
+    let mut fixture = Fixture::new();
+    assert_eq!((fixture.run(append("z")), fixture.run(append("pushes x out"))), (Ok(()), Ok(())));
+    assert_eq!(fixture.forge(append("pushes y out"), deletes(2)), Err(KEPT));
 }
 
 #[test]
 fn an_uncounted_expiry_and_a_needless_refusal_are_refused() {
-    let mut story = Fixture::new();
-    story.change(EventKind::Expired, partition().message(0), Value::default());
-    assert_eq!(story.run(TopicAction::Sweep), Err(COUNTED));
+    let mut fixture = Fixture::new();
+    fixture.change(EventKind::Expired, partition().message(0), Value::default());
+    assert_eq!(fixture.run(TopicAction::Sweep), Err(COUNTED));
     let full = |plan: &mut Plan| *plan = Plan { writes: Vec::new(), result: Err(Refusal::Full) };
     assert_eq!(Fixture::new().forge(append("z"), full), Err(COUNTED));
 }
@@ -194,46 +194,46 @@ fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
     for (time, micros, judged) in
         [(SECOND, SECOND, Ok(())), (SECOND - 1, SECOND, Err(ONE_CONSUMER)), (SECOND, SECOND - 1, Err(ONE_CONSUMER))]
     {
-        let mut story = Fixture::new();
-        story.claim("a");
-        story.time = LogTime(time);
-        story.micros = micros;
-        assert_eq!(story.forge(claim("a"), delivers(0, 2)), judged);
+        let mut fixture = Fixture::new();
+        fixture.claim("a");
+        fixture.time = LogTime(time);
+        fixture.micros = micros;
+        assert_eq!(fixture.forge(claim("a"), delivers(0, 2)), judged);
     }
 }
 
 #[test]
 fn a_late_ack_that_commits_is_refused() {
-    let mut story = Fixture::new();
-    let late = story.claim("a");
-    story.time = LogTime(SECOND);
-    story.micros = SECOND;
-    story.claim("a");
-    assert_eq!(story.run(ack("a", 0, late)), Ok(()), "the rules refuse it");
-    assert_eq!(story.forge(ack("a", 0, late), |plan| plan.result = Ok(DONE)), Err(NO_LATE_ACK));
+    let mut fixture = Fixture::new();
+    let late = fixture.claim("a");
+    fixture.time = LogTime(SECOND);
+    fixture.micros = SECOND;
+    fixture.claim("a");
+    assert_eq!(fixture.run(ack("a", 0, late)), Ok(()), "the rules refuse it");
+    assert_eq!(fixture.forge(ack("a", 0, late), |plan| plan.result = Ok(DONE)), Err(NO_LATE_ACK));
 }
 
 #[test]
 fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
-    let mut story = Fixture::new();
+    let mut fixture = Fixture::new();
     for offset in 0..2 {
-        let token = story.claim("a");
-        assert_eq!(story.ledger().unsettled_for(&name("a")), Some(offset));
-        story.run(ack("a", offset, token)).unwrap();
+        let token = fixture.claim("a");
+        assert_eq!(fixture.ledger().unsettled_for(&name("a")), Some(offset));
+        fixture.run(ack("a", offset, token)).unwrap();
     }
-    assert_eq!(["a", "b"].map(|group| story.ledger().unsettled_for(&name(group))), [None, Some(0)]);
+    assert_eq!(["a", "b"].map(|group| fixture.ledger().unsettled_for(&name(group))), [None, Some(0)]);
 }
 
 #[test]
 fn a_backup_with_keys_of_two_moments_is_refused() {
-    let mut story = Fixture::new();
-    let before = story.entries.clone();
-    story.run(append("z")).unwrap();
-    (0..3).for_each(|_| _ = story.claim("a"));
-    assert_eq!(judge_backup(&Vec::from_iter(story.entries.clone())), Ok(()));
+    let mut fixture = Fixture::new();
+    let before = fixture.entries.clone();
+    fixture.run(append("z")).unwrap();
+    (0..3).for_each(|_| _ = fixture.claim("a"));
+    assert_eq!(judge_backup(&Vec::from_iter(fixture.entries.clone())), Ok(()));
     for key in [partition().head().clone(), partition().message(2), partition().group(&name("a"))] {
         let mut mixed = before.clone();
-        mixed.insert(key.clone(), story.entries[&key].clone());
+        mixed.insert(key.clone(), fixture.entries[&key].clone());
         assert_eq!(judge_backup(&Vec::from_iter(mixed)).unwrap_err().0, BACKED_UP, "{key:?}");
     }
 }
@@ -244,21 +244,21 @@ fn publish(text: &'static str, delay: Option<Ttl>, id: Option<&'static str>) -> 
 
 #[test]
 fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
-    let mut story = Fixture::new();
+    let mut fixture = Fixture::new();
     for _ in 0..2 {
-        story.claim("a");
-        story.advance_time(SECOND);
+        fixture.claim("a");
+        fixture.advance_time(SECOND);
     }
-    assert_eq!(story.forge(claim("a"), delivers(0, 3)), Err(FAIR));
+    assert_eq!(fixture.forge(claim("a"), delivers(0, 3)), Err(FAIR));
 }
 
 #[test]
 fn a_timer_that_fires_early_or_in_vain_is_refused() {
     let fire = |micros, forge: fn(&mut Vec<PlannedWrite>)| {
-        let mut story = Fixture::new();
-        story.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
-        story.advance_time(micros);
-        story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), forge)
+        let mut fixture = Fixture::new();
+        fixture.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
+        fixture.advance_time(micros);
+        fixture.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), forge)
     };
     assert_eq!(fire(SECOND, |_| {}), Ok(()));
     assert_eq!(fire(SECOND - 1, |_| {}), Err(ON_TIME));
@@ -268,20 +268,20 @@ fn a_timer_that_fires_early_or_in_vain_is_refused() {
 
 #[test]
 fn a_repeated_id_that_counts_as_new_is_refused() {
-    let mut story = Fixture::new();
-    story.run(publish("z", None, Some("id"))).unwrap();
-    assert_eq!(story.run(publish("again", None, Some("id"))), Ok(()));
+    let mut fixture = Fixture::new();
+    fixture.run(publish("z", None, Some("id"))).unwrap();
+    assert_eq!(fixture.run(publish("again", None, Some("id"))), Ok(()));
 
     let anew = TopicResult::Published(Publication { offset: 3, is_delayed: false, is_duplicate: false });
-    assert_eq!(story.forge(publish("again", None, Some("id")), |plan| plan.result = Ok(anew)), Err(STORED_ONCE));
+    assert_eq!(fixture.forge(publish("again", None, Some("id")), |plan| plan.result = Ok(anew)), Err(STORED_ONCE));
 }
 
 #[test]
 fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
     let expire_clock = |forge: fn(&mut Vec<PlannedWrite>)| {
-        let mut story = Fixture::new();
-        story.claim("a");
-        story.expire(|kind| kind == KeyKind::Clock, forge)
+        let mut fixture = Fixture::new();
+        fixture.claim("a");
+        fixture.expire(|kind| kind == KeyKind::Clock, forge)
     };
     assert_eq!(expire_clock(|_| {}), Ok(()));
     assert_eq!(expire_clock(Vec::clear), Err(TIME_RUNS));
@@ -289,27 +289,28 @@ fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
 
 #[test]
 fn a_key_of_level_4_is_refused_at_level_3() {
-    let mut story = Fixture { level: Level::TOPICS, ..Fixture::new() };
-    story.claim("a");
-    assert_eq!(story.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
+    let mut fixture = Fixture { level: Level::TOPICS, ..Fixture::new() };
+    fixture.claim("a");
+    assert_eq!(fixture.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }
 
 /// The rules of level 4 park the message of the 129th retry. A shard at level 5 must not.
 #[test]
 fn a_stored_message_that_leaves_the_list_is_found() {
     let postpone_by_rules_of = |level| {
-        let mut story = Fixture::new();
-        story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() }))?;
-        story.run(TopicAction::RemoveGroup(name("b")))?;
+        let mut fixture = Fixture::new();
+        fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() }))?;
+        fixture.run(TopicAction::RemoveGroup(name("b")))?;
 
         for offset in 0..129 {
-            story.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()]))?;
+            fixture.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()]))?;
             let verdict = Verdict::RetryAfter(Ttl::clamped(1_000));
-            let action = TopicAction::Ack(name("a"), vec![Settlement { offset, token: story.claim("a"), verdict }]);
+            let action = TopicAction::Ack(name("a"), vec![Settlement { offset, token: fixture.claim("a"), verdict }]);
 
             let command = TopicCommand { partition: partition(), topic_id: 0, action: action.clone() };
-            let planned = command.plan(Moment { level, ..story.moment() }, &mut |key| story.entries.get(key).cloned());
-            story.forge(action, |plan| *plan = planned)?;
+            let planned =
+                command.plan(Moment { level, ..fixture.moment() }, &mut |key| fixture.entries.get(key).cloned());
+            fixture.forge(action, |plan| *plan = planned)?;
         }
         Ok(())
     };
@@ -318,7 +319,7 @@ fn a_stored_message_that_leaves_the_list_is_found() {
 }
 
 /// The offset of the first retry for which a group's record has no place.
-const ASIDE: u64 = 128;
+const FIRST_OVERFLOW_OFFSET: u64 = 128;
 
 fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
     TopicAction::Ack(name("a"), vec![Settlement { offset, token, verdict: Verdict::RetryAfter(Ttl::clamped(millis)) }])
@@ -326,38 +327,40 @@ fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
 
 /// A rewind delivers a message whose retry waits in a timer, and that delivery is postponed for a minute.
 fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
-    let mut story = Fixture::new();
-    story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();
-    for offset in 2..=ASIDE {
-        story.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()])).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();
+    for offset in 2..=FIRST_OVERFLOW_OFFSET {
+        fixture.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()])).unwrap();
     }
-    for offset in 0..=ASIDE {
-        let token = story.claim("a");
-        story.run(postpone(offset, token, if offset == 0 { 60_000 } else { 1_000 })).unwrap();
+    for offset in 0..=FIRST_OVERFLOW_OFFSET {
+        let token = fixture.claim("a");
+        fixture.run(postpone(offset, token, if offset == 0 { 60_000 } else { 1_000 })).unwrap();
     }
-    story.run(TopicAction::Rewind(name("a"), ASIDE)).unwrap();
-    let token = story.claim("a");
+    fixture.run(TopicAction::Rewind(name("a"), FIRST_OVERFLOW_OFFSET)).unwrap();
+    let token = fixture.claim("a");
 
     // Now 128 deliveries are due, so the old retry has to wait in the return queue until one of them leaves.
-    story.advance_time(SECOND);
+    fixture.advance_time(SECOND);
     if old_timer_fires {
-        story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), |_| {}).unwrap();
+        fixture.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), |_| {}).unwrap();
     }
-    story.run(postpone(ASIDE, token, 60_000)).unwrap();
-    story
+    fixture.run(postpone(FIRST_OVERFLOW_OFFSET, token, 60_000)).unwrap();
+    fixture
 }
 
 #[test]
 fn a_retry_from_before_a_rewind_may_return_in_the_command_that_postpones_its_message() {
     let claim_all = || TopicAction::Claim { group: name("a"), count: 128, visibility: Ttl::clamped(1_000) };
     let is_delivered = |plan: &mut Plan| {
-        assert!(matches!(&plan.result, Ok(TopicResult::Claimed(claimed)) if claimed.deliveries.contains(&(ASIDE, 2))));
+        assert!(
+            matches!(&plan.result, Ok(TopicResult::Claimed(claimed)) if claimed.deliveries.contains(&(FIRST_OVERFLOW_OFFSET, 2)))
+        );
     };
-    let mut story = postponed_after_a_rewind(true);
-    assert_eq!(story.forge(claim_all(), is_delivered), Ok(()));
-    assert_eq!(story.forge(claim("a"), delivers(ASIDE, 3)), Err(ONE_CONSUMER));
+    let mut fixture = postponed_after_a_rewind(true);
+    assert_eq!(fixture.forge(claim_all(), is_delivered), Ok(()));
+    assert_eq!(fixture.forge(claim("a"), delivers(FIRST_OVERFLOW_OFFSET, 3)), Err(ONE_CONSUMER));
 
-    let mut story = postponed_after_a_rewind(false);
-    story.run(claim_all()).unwrap();
-    assert_eq!(story.forge(claim("a"), delivers(ASIDE, 2)), Err(IN_ORDER));
+    let mut fixture = postponed_after_a_rewind(false);
+    fixture.run(claim_all()).unwrap();
+    assert_eq!(fixture.forge(claim("a"), delivers(FIRST_OVERFLOW_OFFSET, 2)), Err(IN_ORDER));
 }

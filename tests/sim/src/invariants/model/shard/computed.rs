@@ -106,12 +106,12 @@ impl Shard {
 
     fn write_step(&mut self, writes: Vec<PlannedWrite>) -> TopicStep {
         let moment = self.moment();
-        let timed = writes.iter().filter_map(|write| match write {
+        let ttls = writes.iter().filter_map(|write| match write {
             PlannedWrite::Put(key, _, Some(ttl)) => Some((key.clone(), *ttl)),
             _ => None,
         });
-        let timed = timed.collect();
-        TopicStep { moment, timed, writes: writes.into_iter().filter_map(|write| self.write_planned(write)).collect() }
+        let ttls = ttls.collect();
+        TopicStep { moment, ttls, writes: writes.into_iter().filter_map(|write| self.write_planned(write)).collect() }
     }
 
     fn entry(&self, key: &Key) -> Option<Entry> {

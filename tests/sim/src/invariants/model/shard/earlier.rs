@@ -49,7 +49,7 @@ impl Shard {
             time: self.header.time,
             entries: self.entries.clone(),
             locks: self.locks.clone(),
-            list: self.list.clone(),
+            list: self.commit_list.clone(),
         };
 
         for (_, undo) in self.undo_log.iter().rev().take_while(|(at, _)| *at > index) {

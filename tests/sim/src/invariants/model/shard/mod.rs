@@ -41,7 +41,7 @@ pub(super) struct Shard {
     rows: BTreeSet<(LogTime, Key)>,
     locks: BTreeMap<Key, KeyLock>,
     /// Committed locks, with the positions of their primary shards.
-    list: BTreeSet<(Position, LockId)>,
+    commit_list: BTreeSet<(Position, LockId)>,
     /// The effects of commands that nobody has taken yet.
     pub(super) effects: Vec<Effect>,
     /// All changes, with the indexes of their entries.
@@ -49,7 +49,7 @@ pub(super) struct Shard {
     sessions: Sessions,
     sum: RecordSum,
     /// The sessions that are kept for shards that were split off, by their keys.
-    handed: BTreeMap<Vec<u8>, Vec<u8>>,
+    child_sessions: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Shards that the last entry has split off, with the index of the split.
     split_off: Vec<(ShardId, LogIndex, Shard)>,
     /// Bytes of all entries.
@@ -57,7 +57,7 @@ pub(super) struct Shard {
     /// Those of them that are left of other shards.
     leftover_bytes: u64,
     /// The most bytes that the present arc has had.
-    bytes_most: u64,
+    peak_bytes: u64,
     /// That figure at each split.
     pub(super) sizes_at_splits: Vec<u64>,
 }
@@ -70,16 +70,16 @@ impl Shard {
             entries: BTreeMap::new(),
             rows: BTreeSet::new(),
             locks: BTreeMap::new(),
-            list: BTreeSet::new(),
+            commit_list: BTreeSet::new(),
             effects: Vec::new(),
             undo_log: Vec::new(),
             sessions: Sessions::new(bounds),
             sum: RecordSum::default(),
-            handed: BTreeMap::new(),
+            child_sessions: BTreeMap::new(),
             split_off: Vec::new(),
             bytes: 0,
             leftover_bytes: 0,
-            bytes_most: 0,
+            peak_bytes: 0,
             sizes_at_splits: Vec::new(),
         }
     }
@@ -91,9 +91,9 @@ impl Shard {
 
     /// Whether records are left of a shard that was split off.
     pub(super) fn has_leftovers(&self) -> bool {
-        !self.handed.is_empty()
+        !self.child_sessions.is_empty()
             || !self.locks.keys().all(|key| self.owns(key))
-            || !self.list.iter().all(|(primary, _)| self.has(*primary))
+            || !self.commit_list.iter().all(|(primary, _)| self.has(*primary))
             || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
     }
 
@@ -161,7 +161,7 @@ impl Shard {
 
         let outcomes =
             (0..).zip(commands).map(|(position, command)| self.command((index, position), command)).collect();
-        self.bytes_most = self.bytes_most.max(self.bytes - self.leftover_bytes);
+        self.peak_bytes = self.peak_bytes.max(self.bytes - self.leftover_bytes);
         self.sessions.count_changes(&mut self.sum);
         outcomes
     }
@@ -277,7 +277,7 @@ impl Shard {
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);
-            self.handed.insert(key, record);
+            self.child_sessions.insert(key, record);
         }
 
         let mut new = Self {
@@ -297,14 +297,14 @@ impl Shard {
         for lock in self.locks.values().filter(|lock| split_child.arc().contains(lock.id().position)) {
             new.set_lock(&lock.key, Some(lock.clone()));
         }
-        for (primary, lock) in self.list.iter().filter(|(primary, _)| split_child.arc().contains(*primary)) {
+        for (primary, lock) in self.commit_list.iter().filter(|(primary, _)| split_child.arc().contains(*primary)) {
             new.set_listed(*primary, *lock, true);
         }
         new.sessions.count_changes(&mut new.sum);
-        new.bytes_most = new.bytes;
+        new.peak_bytes = new.bytes;
 
         self.leftover_bytes += new.bytes;
-        self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
+        self.sizes_at_splits.push(std::mem::take(&mut self.peak_bytes));
         self.split_off.push((split.child, index, new));
         self.header.offshoots.push(split_child);
         self.push_undo(Undo::Arc(arc));
@@ -327,8 +327,8 @@ impl Shard {
         let entries = self.entries.iter().filter(|(key, _)| has_left(key));
         let rows = self.rows.iter().filter(|(_, key)| has_left(key));
         let locks = self.locks.values().filter(|lock| has_left(&lock.key)).map(KeyLock::record);
-        let listed = self.list.iter().filter(|(primary, _)| arc.contains(*primary));
-        let handed = self.handed.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
+        let listed = self.commit_list.iter().filter(|(primary, _)| arc.contains(*primary));
+        let handed = self.child_sessions.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
         let gone: Vec<_> = entries
             .map(|(key, stored)| (entry_key(key).to_vec(), stored.encode().len()))
             .chain(rows.map(|(deadline, key)| (deadline_key(*deadline, key).to_vec(), 0)))
@@ -384,7 +384,7 @@ impl Shard {
             Some((b't', rest)) => {
                 let is_kept =
                     split_children.iter().any(|split_child| rest.starts_with(&split_child.split.child.0.to_be_bytes()));
-                if !is_kept && let Some(session) = self.handed.remove(record) {
+                if !is_kept && let Some(session) = self.child_sessions.remove(record) {
                     self.sum.subtract(record, &session);
                 }
             }

@@ -73,7 +73,10 @@ impl Shard {
     pub(in crate::invariants::model) fn leftover_lock(&self) -> Option<String> {
         let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
         lock.or_else(|| {
-            self.list.iter().find(|(primary, _)| self.has(*primary)).map(|listed| format!("{listed:?} is listed"))
+            self.commit_list
+                .iter()
+                .find(|(primary, _)| self.has(*primary))
+                .map(|listed| format!("{listed:?} is listed"))
         })
     }
 
@@ -178,7 +181,7 @@ impl Shard {
     }
 
     fn decision_answer(&self, outcome: CommandOutcome, primary: Position, mut locks: Vec<LockId>) -> StepAnswer {
-        locks.retain(|lock| self.list.contains(&(primary, *lock)));
+        locks.retain(|lock| self.commit_list.contains(&(primary, *lock)));
         let decision = match outcome {
             CommandOutcome::Transacted(transacted) => (*transacted).into(),
             CommandOutcome::TooLarge => Decision::NotDone(AbortReason::TooLarge),
@@ -226,10 +229,10 @@ impl Shard {
 
     /// Puts a lock on the list of a primary shard, or takes it off.
     pub(super) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
-        self.push_undo(Undo::Listed(primary, lock, self.list.contains(&(primary, lock))));
-        if is_listed && self.list.insert((primary, lock)) {
+        self.push_undo(Undo::Listed(primary, lock, self.commit_list.contains(&(primary, lock))));
+        if is_listed && self.commit_list.insert((primary, lock)) {
             self.sum.add(&commit_list_key(primary, lock), &[]);
-        } else if !is_listed && self.list.remove(&(primary, lock)) {
+        } else if !is_listed && self.commit_list.remove(&(primary, lock)) {
             self.sum.subtract(&commit_list_key(primary, lock), &[]);
         }
     }

@@ -110,7 +110,7 @@ impl Plan {
         self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
 
         if self.stream("clocks that jump").u32(..4) == 0 {
-            self.bursts.often[Burst::ClockForward as usize] = 30.0;
+            self.bursts.per_minute[Burst::ClockForward as usize] = 30.0;
             self.bursts.lasts_micros = 8_000_000;
             self.settings.read_lease = false;
         }

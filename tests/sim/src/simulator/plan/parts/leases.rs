@@ -16,8 +16,8 @@ impl Plan {
     pub(crate) fn draw_leases(&mut self) {
         if self.stream("leases").u32(..100) < SHARE_PERCENT {
             self.settings.read_lease = true;
-            self.bursts.often[Burst::ClockRate as usize] = 0.0;
-            self.bursts.often[Burst::ClockForward as usize] = 0.0;
+            self.bursts.per_minute[Burst::ClockRate as usize] = 0.0;
+            self.bursts.per_minute[Burst::ClockForward as usize] = 0.0;
         }
     }
 

@@ -6,7 +6,7 @@ use kv_core::{level::Level, settings::Settings};
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
 /// More splits than give way to plans in any run. Each has used up the number of a shard.
-const SPLITS_GIVEN_UP_MAX: u64 = 64;
+const ABANDONED_SPLITS_MAX: u64 = 64;
 
 /// The choices about builds, and about nodes and replicas that come and go.
 #[derive(Clone, Debug)]
@@ -154,7 +154,7 @@ impl Plan {
     /// The highest number that a shard can get.
     #[must_use]
     pub fn shards_max(&self) -> u64 {
-        let given_up = if self.members.own_splits > 0 { SPLITS_GIVEN_UP_MAX } else { 0 };
+        let given_up = if self.members.own_splits > 0 { ABANDONED_SPLITS_MAX } else { 0 };
         // A recovery gives a new number to a lost shard that no map has named.
         self.shards + 2 * self.members.splits + self.members.own_splits + given_up
     }

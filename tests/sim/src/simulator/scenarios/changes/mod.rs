@@ -95,7 +95,7 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// So many seeds in a row play each scenario once.
-pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 /// The result of a run.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ pub struct ScenarioOutcome {
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
-    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let mut plan = Plan { nodes: 6, shards: 1, faults_micros: NEVER_MICROS, segment_bytes: 256 * 1024, ..light };
     plan.settings.block_bytes_max = 64 * 1024;

@@ -69,15 +69,15 @@ impl<'a> ScenarioDriver<'a> {
     }
 
     /// Runs up to the first microsecond at which a condition holds.
-    pub(crate) fn until(&mut self, moment: &'static str, has_come: impl Fn(&World) -> bool) -> StepResult {
-        self.within(WAIT_MICROS_MAX, has_come).then_some(()).ok_or(moment)
+    pub(crate) fn until(&mut self, moment: &'static str, condition: impl Fn(&World) -> bool) -> StepResult {
+        self.within(WAIT_MICROS_MAX, condition).then_some(()).ok_or(moment)
     }
 
     /// The same for a limited time; false if the condition did not come to hold.
-    pub(crate) fn within(&mut self, micros: u64, has_come: impl Fn(&World) -> bool) -> bool {
+    pub(crate) fn within(&mut self, micros: u64, condition: impl Fn(&World) -> bool) -> bool {
         let limit = self.world.now + micros;
         while self.world.failure.is_none() && self.world.now < limit {
-            if has_come(self.world) {
+            if condition(self.world) {
                 return true;
             }
             self.world.run_until(self.world.queue.next_at().map_or(limit, |at| at.min(limit)));
@@ -170,8 +170,12 @@ impl<'a> ScenarioDriver<'a> {
     }
 
     /// Waits until such a configuration of [`SHARD`] is committed.
-    pub(super) fn until_group(&mut self, moment: &'static str, is_such: impl Fn(&Configuration) -> bool) -> StepResult {
-        self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&is_such))
+    pub(super) fn until_group(
+        &mut self,
+        moment: &'static str,
+        predicate: impl Fn(&Configuration) -> bool,
+    ) -> StepResult {
+        self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&predicate))
     }
 
     /// Waits until [`SHARD`] has entered a joint configuration, and left it. Only its leader knows yet.
@@ -245,12 +249,12 @@ pub(super) fn holds(world: &World, node: usize, shard: ShardId) -> bool {
 }
 
 /// Whether a node's log is about to write such a record.
-pub(super) fn writes(world: &World, node: usize, is_such: impl Fn(&Record) -> bool) -> bool {
+pub(super) fn writes(world: &World, node: usize, predicate: impl Fn(&Record) -> bool) -> bool {
     let batch = world.machines[node].process.as_ref().and_then(|process| process.writing.as_ref());
-    batch.is_some_and(|batch| batch.records.iter().any(is_such))
+    batch.is_some_and(|batch| batch.records.iter().any(predicate))
 }
 
 /// Whether a node's log is about to write such an entry of [`SHARD`].
-pub(crate) fn writes_entry(world: &World, node: usize, is_such: impl Fn(&LogEntry) -> bool) -> bool {
-    writes(world, node, |record| matches!(record, Record::Entry { shard: SHARD, entry } if is_such(entry)))
+pub(crate) fn writes_entry(world: &World, node: usize, predicate: impl Fn(&LogEntry) -> bool) -> bool {
+    writes(world, node, |record| matches!(record, Record::Entry { shard: SHARD, entry } if predicate(entry)))
 }

@@ -11,13 +11,13 @@ use crate::simulator::{report::trace::Trace, world::World};
 ///
 /// # Errors
 /// The first property that does not hold, with the step of the crash.
-pub(super) fn continue_after_crashes(story: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
-    let mut rng = Rng::with_seed(story.plan.seed);
-    for (_, part) in (0..times).zip(story.parts.iter().cycle()) {
+pub(super) fn continue_after_crashes(recording: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
+    let mut rng = Rng::with_seed(recording.plan.seed);
+    for (_, part) in (0..times).zip(recording.parts.iter().cycle()) {
         let step = rng.usize(part.steps.clone()) as u64;
-        let mut world = World::new(story.plan.clone(), Trace::new(None));
-        world.machines[story.kind.node()].disk.power_off_at(step);
-        story.kind.play(&mut world);
+        let mut world = World::new(recording.plan.clone(), Trace::new(None));
+        world.machines[recording.kind.node()].disk.power_off_at(step);
+        recording.kind.play(&mut world);
         let (report, _) = world.end();
         if let Some(violation) = report.failure {
             return Err(format!("the power goes at step {step}, and the cluster goes on: {violation}"));

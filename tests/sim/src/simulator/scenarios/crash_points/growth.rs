@@ -115,9 +115,9 @@ mod tests {
     #[test]
     #[ignore = "slow"]
     fn a_run_that_lacks_a_part_is_refused() {
-        let story = Recording::record(Kind::Growth, 1).unwrap();
-        for part in &story.parts {
-            assert!(parts(&story.moments[..part.steps.end]).unwrap_err().ends_with(part.name));
+        let recording = Recording::record(Kind::Growth, 1).unwrap();
+        for part in &recording.parts {
+            assert!(parts(&recording.moments[..part.steps.end]).unwrap_err().ends_with(part.name));
         }
     }
 }

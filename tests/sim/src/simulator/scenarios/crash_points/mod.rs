@@ -52,7 +52,7 @@ pub struct CrashTestConfig {
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// The contents of the recorded run.
-    pub looks: RecordingStats,
+    pub stats: RecordingStats,
     /// Its parts.
     pub parts: Vec<Part>,
     /// Disk states visited after one crash.
@@ -85,7 +85,7 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let looks = &self.looks;
+        let looks = &self.stats;
         writeln!(
             f,
             "{} steps of a disk; {} checkpoints, {} merges, {} snapshots installed, {} states fetched, {} segments recycled",
@@ -119,23 +119,24 @@ pub fn run(effort: CrashTestConfig) -> Summary {
     let mut summary = Summary::default();
     match Recording::record(effort.kind, effort.seed) {
         Err(what) => summary.failure = Some(format!("the story does not hold: {what}")),
-        Ok(story) => {
-            summary.looks = story.looks;
-            summary.parts.clone_from(&story.parts);
+        Ok(recording) => {
+            summary.stats = recording.stats;
+            summary.parts.clone_from(&recording.parts);
             let mut crasher = Crasher {
-                restarter: Restarter::new(&story),
+                restarter: Restarter::new(&recording),
                 rng: Rng::with_seed(effort.seed),
                 states: effort.states,
                 summary: &mut summary,
             };
-            let failure = crasher.crash_everywhere(&story).err();
+            let failure = crasher.crash_everywhere(&recording).err();
             let compared = crasher.restarter.compared;
             let not_seen = crasher.restarter.not_seen;
             summary.compared = compared;
             summary.not_seen = not_seen;
             summary.failure = failure;
             if summary.failure.is_none() {
-                summary.failure = cluster::continue_after_crashes(&story, effort.clusters, &mut summary.clusters).err();
+                summary.failure =
+                    cluster::continue_after_crashes(&recording, effort.clusters, &mut summary.clusters).err();
             }
         }
     }
@@ -162,10 +163,10 @@ impl Crasher<'_> {
     /// Visits states of every step. Half of the states are for first crashes, spread evenly over the steps; the share
     /// that a step does not need goes to the later ones. If there are fewer states than steps, the steps are drawn. An
     /// eighth of the states is for kills, and the rest for second crashes.
-    fn crash_everywhere(&mut self, story: &Recording) -> Result<(), String> {
-        let steps = story.moments.len() as u64;
-        for (number, (image, promise)) in (0..).zip(&story.moments) {
-            let promise = &self.with_stale_tree(story, number as usize, promise);
+    fn crash_everywhere(&mut self, recording: &Recording) -> Result<(), String> {
+        let steps = recording.moments.len() as u64;
+        for (number, (image, promise)) in (0..).zip(&recording.moments) {
+            let promise = &self.with_stale_tree(recording, number as usize, promise);
             self.kill_first(image, promise, self.states / 8 * (number + 1) / steps)
                 .map_err(|what| format!("step {number}, killed: {what}"))?;
 
@@ -214,9 +215,9 @@ impl Crasher<'_> {
     }
 
     /// In half of the cases, replaces the key index by an older state of it, since the index is never made durable.
-    fn with_stale_tree(&mut self, story: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
+    fn with_stale_tree(&mut self, recording: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
-        let (_, older) = &story.moments[number.saturating_sub(back)];
+        let (_, older) = &recording.moments[number.saturating_sub(back)];
         ExpectedState { tree: older.tree.clone(), ..promise.clone() }
     }
 

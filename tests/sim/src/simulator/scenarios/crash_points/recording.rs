@@ -85,7 +85,7 @@ pub(super) struct Recording {
     /// The digest of each state that occurred, on any node.
     pub(super) digests: BTreeMap<(ShardId, LogIndex), Digest>,
     /// Counts that show the contents of the run.
-    pub(super) looks: RecordingStats,
+    pub(super) stats: RecordingStats,
 }
 
 /// Counts that show that the run contains what it should.
@@ -170,7 +170,7 @@ impl Recording {
             return Err(violation.to_string());
         }
 
-        let mut looks = RecordingStats {
+        let mut stats = RecordingStats {
             checkpoints: world.counts.checkpoints,
             installs: world.counts.installs,
             states_lost: world.counts.states_lost,
@@ -181,17 +181,17 @@ impl Recording {
         let tape = world.tape.take().expect("it was put in above");
         let shards: Vec<ShardId> = (0..=plan.shards).map(ShardId).collect();
         let moments = tape.end(ExpectedState::default(), &shards)?;
-        looks.steps = moments.len();
+        stats.steps = moments.len();
         let is_compacting = |(image, _): &(Image, ExpectedState)| {
             image.disk().paths().iter().any(|path| path.contains("base-") && path.ends_with(".new"))
         };
-        looks.major_compactions =
+        stats.major_compactions =
             moments.windows(2).filter(|two| !is_compacting(&two[0]) && is_compacting(&two[1])).count();
 
         let (parts, newcomer) = match kind {
             Kind::Faults => (vec![Part { name: "faults", steps: 0..moments.len(), states: 0 }], None),
             Kind::Growth => (growth::parts(&moments)?, growth::join_response(&world, &moments)),
         };
-        Ok(Self { kind, parts, newcomer, plan, moments, digests: world.observer.digests(), looks })
+        Ok(Self { kind, parts, newcomer, plan, moments, digests: world.observer.digests(), stats })
     }
 }

@@ -33,7 +33,7 @@ const NOW_MICROS: u64 = 100_000_000;
 
 /// A machine that is started again and again, each time on another disk.
 pub(super) struct Restarter<'a> {
-    story: &'a Recording,
+    recording: &'a Recording,
     pub(super) node: usize,
     machine: Machine,
     outputs: Vec<Output>,
@@ -44,11 +44,11 @@ pub(super) struct Restarter<'a> {
 }
 
 impl<'a> Restarter<'a> {
-    pub(super) fn new(story: &'a Recording) -> Self {
+    pub(super) fn new(recording: &'a Recording) -> Self {
         let clock = Clock::new(0, 0);
-        let node = story.kind.node();
-        let machine = Machine::new(NodeId(node as u64 + 1), clock, &story.plan);
-        Self { story, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
+        let node = recording.kind.node();
+        let machine = Machine::new(NodeId(node as u64 + 1), clock, &recording.plan);
+        Self { recording, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
     }
 
     /// Starts the machine on this disk and judges it. Records its disk if there is a tape.
@@ -65,13 +65,13 @@ impl<'a> Restarter<'a> {
         self.machine.refused = None;
         self.machine.disk = disk;
         // Only a machine without an identity asks to join again, and takes the map from this answer.
-        self.machine.join_response.clone_from(&self.story.newcomer);
+        self.machine.join_response.clone_from(&self.recording.newcomer);
         self.machine.store = promise.tree.fork();
         self.outputs.clear();
         self.inputs.clear();
 
         self.check_durable(promise)?;
-        let told = match self.machine.open(&self.story.plan, NOW_MICROS, &mut self.outputs) {
+        let told = match self.machine.open(&self.recording.plan, NOW_MICROS, &mut self.outputs) {
             Ok(StartOutcome::Node(recovered)) => recovered,
             Ok(StartOutcome::Bootstrapping(_)) | Err(StartError::SettingsMismatch(_) | StartError::BuildTooOld) => {
                 return Err("the node of a founded cluster does not know its cluster".to_owned());
@@ -187,9 +187,9 @@ impl<'a> Restarter<'a> {
             return Err(format!("replica {replica} was removed, and still has files"));
         }
 
-        let is_initial_member = self.story.newcomer.is_none();
+        let is_initial_member = self.recording.newcomer.is_none();
         let is_here = |shard: &ShardId| is_initial_member || told.shards.contains_key(shard);
-        for shard in (0..=self.story.plan.shards_max()).map(ShardId).filter(is_here) {
+        for shard in (0..=self.recording.plan.shards_max()).map(ShardId).filter(is_here) {
             let Some(status) = self.machine.shard_status(shard) else {
                 return Err(format!("the node has no replica of shard {shard}"));
             };
@@ -212,7 +212,7 @@ impl<'a> Restarter<'a> {
 
     fn check_digest(&mut self, shard: ShardId) -> Result<(), String> {
         let Some((index, digest)) = self.machine.state_digest(shard) else { return Ok(()) };
-        match self.story.digests.get(&(shard, index)) {
+        match self.recording.digests.get(&(shard, index)) {
             None => self.not_seen += 1,
             Some(seen) if *seen == digest => self.compared += 1,
             Some(Digest(seen)) => {

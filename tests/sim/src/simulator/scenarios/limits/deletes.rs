@@ -28,13 +28,13 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
 /// Values of 2 MiB are deleted. In the files they take an eighth of that, which alone would not be worth a merge.
 pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     const VALUES: usize = 32;
-    const VALUES_OF_A_CHECKPOINT: usize = 4;
+    const VALUES_PER_CHECKPOINT: usize = 4;
     stage.world.closing = true;
     let mut rng = stage.world.plan.stream("large values");
 
     // A large delta would stay raw, so the values are spread over several checkpoints.
-    for first in (0..VALUES).step_by(VALUES_OF_A_CHECKPOINT) {
-        for number in first..first + VALUES_OF_A_CHECKPOINT {
+    for first in (0..VALUES).step_by(VALUES_PER_CHECKPOINT) {
+        for number in first..first + VALUES_PER_CHECKPOINT {
             write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
         }
         stage.run_for(3 * SECOND);

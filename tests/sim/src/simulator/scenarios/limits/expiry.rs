@@ -21,9 +21,9 @@ use crate::simulator::{
 };
 
 /// Most keys that expire by one entry, unless writes have just set deadlines.
-const KEYS_AT_ONCE_MAX: usize = 256;
+const KEYS_PER_EXPIRY_MAX: usize = 256;
 /// The keys that one transaction writes.
-const KEYS_OF_A_TAG: usize = 128;
+const KEYS_PER_TAG: usize = 128;
 
 fn ttl(seconds: u64) -> Ttl {
     Ttl::from_millis(seconds * 1_000).expect("the times are short")
@@ -183,7 +183,7 @@ pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
 /// Begins a transaction that writes all keys of a hash tag with a time to live.
 fn begin_timed_writes(stage: &mut ScenarioDriver, tag: usize, ttl: Ttl) {
     let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl))) };
-    let transaction = Transaction { mutations: (0..KEYS_OF_A_TAG).map(put).collect(), ..Transaction::default() };
+    let transaction = Transaction { mutations: (0..KEYS_PER_TAG).map(put).collect(), ..Transaction::default() };
     stage.world.call(0, Operation::Transact(Box::new(transaction)));
 }
 
@@ -203,10 +203,10 @@ pub(crate) fn mass_expiry(stage: &mut ScenarioDriver) -> StepResult {
     for version in stage.world.data.versions.within(&all).flat_map(|(_, versions)| versions) {
         *counts.entry(version.at).or_default() += usize::from(version.change.kind == EventKind::Expired);
     }
-    if let Some(count) = counts.values().find(|count: &&usize| **count > KEYS_AT_ONCE_MAX) {
+    if let Some(count) = counts.values().find(|count: &&usize| **count > KEYS_PER_EXPIRY_MAX) {
         stage.world.fail("the work of a turn is bounded", format!("{count} keys have expired at once"));
     }
-    (counts.values().sum::<usize>() == TAGS * KEYS_OF_A_TAG).then_some(()).ok_or("all keys have expired")
+    (counts.values().sum::<usize>() == TAGS * KEYS_PER_TAG).then_some(()).ok_or("all keys have expired")
 }
 
 pub(crate) fn slow_syncs(plan: &mut Plan) {
@@ -226,7 +226,7 @@ pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
 
     // This key was written 0.8 s ago. That is enough for its time to live, its own commit, and two expiries.
     stage.world.take_effects();
-    let old = key(TAGS - 80, KEYS_OF_A_TAG - 1);
+    let old = key(TAGS - 80, KEYS_PER_TAG - 1);
     if stage.world.data.versions.of(&old).last().ok_or("the key is written")?.exists() {
         stage.world.fail("expiry keeps up with the writes", format!("{old:?} is still there"));
     }

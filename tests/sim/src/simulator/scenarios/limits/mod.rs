@@ -56,12 +56,12 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// So many seeds in a row play each scenario once.
-pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
-    run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize], seed, trace)
+    run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize], seed, trace)
 }
 
 /// The same for the scenario of this name. A seed that is kept so still means the same when scenarios are added.

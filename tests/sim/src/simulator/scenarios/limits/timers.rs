@@ -53,7 +53,7 @@ pub(crate) fn create_partition(stage: &mut ScenarioDriver) -> Result<Partition, 
 fn send(stage: &mut ScenarioDriver, partition: &Partition, action: TopicAction) -> Result<RequestId, &'static str> {
     let leader = leader(stage)?;
     let command = TopicCommand { partition: partition.clone(), topic_id: 0, action };
-    stage.world.data.topic_judge.called(&command, stage.world.now);
+    stage.world.data.topic_checker.called(&command, stage.world.now);
 
     let transaction = Transaction { topic: Some(Box::new(command)), ..Transaction::default() };
     Ok(stage.world.ask_for_answer(leader, SHARD, Operation::Transact(Box::new(transaction))))

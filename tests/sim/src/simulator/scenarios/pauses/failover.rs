@@ -13,7 +13,7 @@ const KILL_MICROS_MAX: u64 = 60 * MILLI;
 /// The followers' promises run out after 375 ms, which they notice at their next tick.
 const ELECTION_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
 /// Each step of the election waits for a slow sync. A slow node's own election timeout is over a second.
-const ELECTION_BESIDE_SLOW_MICROS_MAX: u64 = 700 * MILLI;
+const ELECTION_WITH_SLOW_NODE_MICROS_MAX: u64 = 700 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
 
 pub(super) fn leases(plan: &mut Plan) {
@@ -91,7 +91,7 @@ pub(super) fn kill_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.network.hold(victim, healthy, stage.world.now + SECOND);
     stage.run_for(200 * MILLI);
     stage.world.stop(victim, false, "killed");
-    assert_elected_within(stage, ELECTION_BESIDE_SLOW_MICROS_MAX);
+    assert_elected_within(stage, ELECTION_WITH_SLOW_NODE_MICROS_MAX);
     Ok(())
 }
 

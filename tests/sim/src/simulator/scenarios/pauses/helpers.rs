@@ -89,7 +89,7 @@ impl ScenarioDriver<'_> {
 
     /// The operations that began within these times, and have ended.
     pub(super) fn calls(&self, began: Range<u64>) -> impl Iterator<Item = &CompletedCall> {
-        self.world.ended_calls.iter().flatten().filter(move |call| began.contains(&call.began))
+        self.world.completed_calls.iter().flatten().filter(move |call| began.contains(&call.began))
     }
 
     /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after both

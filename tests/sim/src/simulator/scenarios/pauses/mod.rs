@@ -55,12 +55,12 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// So many seeds in a row play each scenario once.
-pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
-    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let writes = Workload { operations_per_second: 100, open_max: 256, keys: 400, reads_percent: 0, ..light.workload };
     let mut plan = Plan {
@@ -73,7 +73,7 @@ pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     adjust(&mut plan);
 
     let mut world = World::new(plan, trace);
-    world.ended_calls = Some(Vec::new());
+    world.completed_calls = Some(Vec::new());
     let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
     ScenarioOutcome { name, failure: world.end().0.failure, missed }

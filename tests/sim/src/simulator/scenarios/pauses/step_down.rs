@@ -19,7 +19,7 @@ use crate::simulator::{
 };
 
 const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
-const GIVES_WAY: &str = "a node that should not lead gives way";
+const STEPS_DOWN: &str = "a node that should not lead gives way";
 
 /// The node that [`shared_zone`] leaves outside the zone of the other two.
 const OUTSIDER: usize = 2;
@@ -57,7 +57,7 @@ fn expect_commits(stage: &mut ScenarioDriver, seconds: u64) {
 fn expect_no_leadership(stage: &mut ScenarioDriver, node: usize) {
     let counts = leaderships(stage.world);
     if counts[node] > 0 {
-        stage.world.fail(GIVES_WAY, format!("node {} should lead nothing, and the nodes lead {counts:?}", node + 1));
+        stage.world.fail(STEPS_DOWN, format!("node {} should lead nothing, and the nodes lead {counts:?}", node + 1));
     }
 }
 

@@ -34,12 +34,12 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// So many seeds in a row play each scenario once.
-pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+pub const SCENARIO_COUNT: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
-    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SCENARIO_COUNT) as usize];
     let mut plan = all_features(seed);
     adjust(&mut plan);
 

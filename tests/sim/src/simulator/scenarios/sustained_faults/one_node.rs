@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 
-use super::progress::{LOOK_MICROS, ProgressChecker, STALL_MICROS_MAX};
+use super::progress::{POLL_MICROS, ProgressChecker, STALL_MICROS_MAX};
 use crate::{
     invariants::data::lateness::LATE_MICROS_MAX,
     simulator::{
@@ -74,7 +74,7 @@ pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize
             for fault in &active_faults {
                 victim.repeat(world, *fault);
             }
-            progress.watch(world, LOOK_MICROS);
+            progress.watch(world, POLL_MICROS);
         }
 
         victim.heal(world);

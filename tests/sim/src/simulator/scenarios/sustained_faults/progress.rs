@@ -16,7 +16,7 @@ use crate::simulator::{scenarios::changes::stage::SECOND, world::World};
 
 const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
 pub(super) const STALL_MICROS_MAX: u64 = 10 * SECOND;
-pub(super) const LOOK_MICROS: u64 = SECOND / 2;
+pub(super) const POLL_MICROS: u64 = SECOND / 2;
 
 pub(super) struct ProgressChecker {
     late_micros_max: u64,
@@ -37,7 +37,7 @@ impl ProgressChecker {
         let end = world.now + micros;
         while world.now < end && world.failure.is_none() {
             self.send_probes(world);
-            world.run_until(end.min(world.now + LOOK_MICROS));
+            world.run_until(end.min(world.now + POLL_MICROS));
 
             self.check_commits(world);
             world.check_expiry_lateness(self.late_micros_max, |key| {

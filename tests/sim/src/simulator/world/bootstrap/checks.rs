@@ -9,7 +9,7 @@ use crate::simulator::world::{
 };
 
 /// For so many microseconds after a node's settings were corrected, other nodes may still end because of the old ones.
-const LATELY_MICROS: u64 = 30_000_000;
+const GRACE_PERIOD_MICROS: u64 = 30_000_000;
 
 impl World {
     /// Checks that no two disks hold different records.
@@ -48,41 +48,42 @@ impl World {
 
     /// A node stands still until this time. Messages from before a correction of settings wait for it so long.
     pub(crate) fn extend_grace_period(&mut self, until: u64) {
-        if let Some(at) = self.put_right_at.as_mut().filter(|at| self.now < **at + LATELY_MICROS) {
+        if let Some(at) = self.settings_corrected_at.as_mut().filter(|at| self.now < **at + GRACE_PERIOD_MICROS) {
             *at = until.max(*at);
         }
     }
 
     /// Checks that the reason for which a node ended is true.
-    pub(crate) fn check_exit_reason(&mut self, node: usize, sentence: &str) {
+    pub(crate) fn check_exit_reason(&mut self, node: usize, exit_reason: &str) {
         let id = NodeId(node as u64 + 1);
         let current = self.machines[node].member.as_ref().map(Member::incarnation);
         let named_otherwise = |machine: &Machine| {
             let named = machine.on_disk().and_then(|file| Some(file.record?.member(id)?.incarnation));
             named.is_some() && named != current
         };
-        let wiped = is_about_a_wiped_disk(sentence) && self.machines.iter().any(named_otherwise);
-        if is_about_an_older_copy(sentence) {
+        let wiped = is_about_a_wiped_disk(exit_reason) && self.machines.iter().any(named_otherwise);
+        if is_about_an_older_copy(exit_reason) {
             if !self.is_rolled_back(node) {
-                self.fail("a node ends only for a reason", format!("node {} ended: {sentence}", node + 1));
+                self.fail("a node ends only for a reason", format!("node {} ended: {exit_reason}", node + 1));
             }
             return;
         }
         // Messages from before the correction may still be under way.
-        let lately = self.put_right_at.is_some_and(|at| self.now < at + LATELY_MICROS);
-        let is_otherwise = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.otherwise.is_some());
-        if !wiped && !lately && !self.machines.iter().any(is_otherwise) {
-            self.fail("a node ends only for a reason", format!("node {} ended: {sentence}", node + 1));
+        let lately = self.settings_corrected_at.is_some_and(|at| self.now < at + GRACE_PERIOD_MICROS);
+        let is_misconfigured =
+            |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.wrong_settings.is_some());
+        if !wiped && !lately && !self.machines.iter().any(is_misconfigured) {
+            self.fail("a node ends only for a reason", format!("node {} ended: {exit_reason}", node + 1));
         }
     }
 }
 
 /// Whether this reason says that the node's disk was wiped.
-pub(crate) fn is_about_a_wiped_disk(sentence: &str) -> bool {
-    sentence.contains("the disk was wiped or replaced")
+pub(crate) fn is_about_a_wiped_disk(exit_reason: &str) -> bool {
+    exit_reason.contains("the disk was wiped or replaced")
 }
 
 /// Whether this reason says that the node's disk is an older copy, or is in use elsewhere.
-pub(crate) fn is_about_an_older_copy(sentence: &str) -> bool {
-    sentence.contains("is an older copy") || sentence.contains("another process runs as node")
+pub(crate) fn is_about_an_older_copy(exit_reason: &str) -> bool {
+    exit_reason.contains("is an older copy") || exit_reason.contains("another process runs as node")
 }

@@ -96,15 +96,16 @@ impl World {
         self.counts.wiped += 1;
         self.stop(node, true, "loses its disk");
         self.machines[node].wipe();
-        self.membership.users.judge.disk_replaced(node);
+        self.membership.users.checker.disk_replaced(node);
         let after = self.restart_delay();
         self.schedule_start(node, after);
     }
 
     /// Starts a node with settings that differ from the others', and schedules their correction.
     pub(crate) fn start_misconfigured(&mut self, node: usize) {
-        let is_otherwise = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.otherwise.is_some());
-        if self.machines.iter().any(is_otherwise) {
+        let is_misconfigured =
+            |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.wrong_settings.is_some());
+        if self.machines.iter().any(is_misconfigured) {
             // Two nodes with the same wrong settings would be right together.
             return;
         }
@@ -121,8 +122,8 @@ impl World {
 
         // A node that is its own only member would found a cluster, and keep it.
         if settings.members.len() > 1 {
-            member.otherwise = Some(settings);
-            self.counts.started_otherwise += 1;
+            member.wrong_settings = Some(settings);
+            self.counts.misconfigured_starts += 1;
             self.stop(node, false, "is started with other settings");
             self.schedule_start(node, 1_000);
             let lasts = self.bootstrap_rng.u64(100_000..3_000_000);
@@ -132,10 +133,11 @@ impl World {
 
     /// Corrects the settings of a node and restarts it, if they are wrong.
     pub(crate) fn correct_settings(&mut self, node: usize) {
-        let was_otherwise = self.machines[node].member.as_mut().and_then(|member| member.otherwise.take()).is_some();
-        if was_otherwise {
+        let was_misconfigured =
+            self.machines[node].member.as_mut().and_then(|member| member.wrong_settings.take()).is_some();
+        if was_misconfigured {
             // A node that stands still gets the messages from before only afterwards.
-            self.put_right_at = self.machines.iter().map(|machine| machine.paused_until.max(self.now)).max();
+            self.settings_corrected_at = self.machines.iter().map(|machine| machine.paused_until.max(self.now)).max();
             self.stop(node, false, "is put right");
             self.schedule_start(node, 1_000);
         }

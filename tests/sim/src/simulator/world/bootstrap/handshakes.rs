@@ -134,7 +134,7 @@ impl World {
         if let Some(expelled) =
             member.refusals.record_refusal(now, NodeId(by as u64 + 1), refusal.kind(), &words, nodes)
         {
-            self.exit_with_reason(node, expelled.sentence);
+            self.exit_with_reason(node, expelled.message);
         }
     }
 

@@ -48,7 +48,7 @@ use crate::{
 };
 
 /// A supervisor restarts a node that ended by itself after so many microseconds.
-const SUPERVISED_MICROS: u64 = 500_000;
+const SUPERVISOR_RESTART_MICROS: u64 = 500_000;
 
 /// An event of the founding.
 #[derive(Debug)]
@@ -117,7 +117,7 @@ impl Machine {
         let lost = self.on_disk().map(|file| file.incarnation);
         if let Some(member) = &mut self.member {
             member.wiped.extend(lost);
-            member.is_put_back = false;
+            member.is_rolled_back = false;
         }
         self.disk = SimDisk::new();
         self.store.lose();
@@ -150,7 +150,7 @@ impl Machine {
         let member = self.member.as_mut().expect("a member is opened");
         let start = BootstrapParams {
             node: id,
-            settings: member.otherwise.as_ref().unwrap_or(&member.settings).clone(),
+            settings: member.wrong_settings.as_ref().unwrap_or(&member.settings).clone(),
             zone: String::new(),
             weight: 1,
             level: self.build.min(plan.bootstrap_level()),
@@ -267,7 +267,7 @@ impl World {
                         let member = self.machines[node].member.as_mut().expect("it has a founder");
                         member.waits_for = Some(reason);
                     }
-                    BootstrapOutput::Stop(sentence) => return self.exit_with_reason(node, sentence),
+                    BootstrapOutput::Stop(exit_reason) => return self.exit_with_reason(node, exit_reason),
                 }
             }
         }
@@ -291,16 +291,16 @@ impl World {
 
     /// Ends a node's process for a reason that it gives itself. A node whose disk was wiped or is an older copy stays
     /// down; any other is restarted.
-    pub(crate) fn exit_with_reason(&mut self, node: usize, sentence: String) {
-        self.check_exit_reason(node, &sentence);
-        self.counts.ended_by_themselves += 1;
-        self.stop(node, false, &format!("ends: {sentence}"));
+    pub(crate) fn exit_with_reason(&mut self, node: usize, exit_reason: String) {
+        self.check_exit_reason(node, &exit_reason);
+        self.counts.self_terminations += 1;
+        self.stop(node, false, &format!("ends: {exit_reason}"));
         let member = self.machines[node].member.as_mut().expect("only a member ends so");
-        member.ended = Some(sentence.clone());
-        if is_about_a_wiped_disk(&sentence) || is_about_an_older_copy(&sentence) {
-            self.machines[node].refused = Some(sentence);
+        member.exit_reason = Some(exit_reason.clone());
+        if is_about_a_wiped_disk(&exit_reason) || is_about_an_older_copy(&exit_reason) {
+            self.machines[node].refused = Some(exit_reason);
         } else {
-            self.schedule_start(node, SUPERVISED_MICROS);
+            self.schedule_start(node, SUPERVISOR_RESTART_MICROS);
         }
     }
 }

@@ -48,7 +48,7 @@ pub(crate) enum StartsEvent {
 impl World {
     /// Whether a node's disk was replaced by an older copy, so that it may take no part.
     pub(crate) fn is_rolled_back(&self, node: usize) -> bool {
-        self.machines[node].member.as_ref().is_some_and(|member| member.is_put_back)
+        self.machines[node].member.as_ref().is_some_and(|member| member.is_rolled_back)
     }
 
     pub(crate) fn schedule_copy(&mut self) {
@@ -204,10 +204,10 @@ impl World {
         if !self.atlas().admits_log(node) {
             return;
         }
-        self.counts.put_back += 1;
+        self.counts.disk_rollbacks += 1;
         self.stop(node, true, "has its disk put back");
         self.machines[node].disk = copy;
-        self.membership.users.judge.disk_replaced(node);
+        self.membership.users.checker.disk_replaced(node);
         self.machines[node].store.lose();
 
         if self.copies_rng.u8(..4) == 0 {
@@ -219,7 +219,7 @@ impl World {
 
         let member = self.member(node);
         member.copy = None;
-        member.is_put_back = true;
+        member.is_rolled_back = true;
         let after = self.restart_delay();
         self.schedule_start(node, after);
     }

@@ -39,7 +39,7 @@ use crate::simulator::{
         Event, World,
         cluster::{
             network::Delivery,
-            requests::{TWICE, WATCHES},
+            requests::{DUPLICATE_BIT, WATCHES},
         },
         members::maps::zone_of,
         random,
@@ -49,7 +49,7 @@ use crate::simulator::{
 /// Percentage of writes without a session. They are never sent twice, unless the first sending certainly had no effect.
 const SESSIONLESS_PERCENT: u32 = 8;
 /// Percentage of asynchronous writes whose durability the client asks for later.
-const ASKED_PERCENT: u32 = 70;
+const DURABILITY_CHECK_PERCENT: u32 = 70;
 /// In the quiet phase, so many writes of a key outside of a session may end with an unknown outcome; the next must
 /// succeed.
 const UNCERTAIN_MAX: u32 = 3;
@@ -66,7 +66,7 @@ pub struct Client {
     /// The node whose address the client was configured with, from 0.
     pub(crate) endpoint: usize,
     /// Whether a request for a map is under way.
-    pub(crate) asks_for_map: bool,
+    pub(crate) is_fetching_map: bool,
     workload: Workload,
     pub(crate) rng: Rng,
     pub(crate) sessions: BTreeMap<ShardId, Session>,
@@ -77,7 +77,7 @@ pub struct Client {
     /// For each request under way: the operation that it belongs to, and the node that it went to.
     pub(super) requests: BTreeMap<RequestId, (u64, usize)>,
     /// The time of each node's last answer.
-    pub(super) heard_at: BTreeMap<usize, u64>,
+    pub(super) last_contact: BTreeMap<usize, u64>,
     operations: u64,
     last_request: u64,
     /// Tokens of asynchronous writes whose durability the client will ask for.
@@ -122,14 +122,14 @@ impl Client {
         Self {
             router,
             endpoint: index % plan.nodes as usize,
-            asks_for_map: false,
+            is_fetching_map: false,
             workload: Workload::new(index, plan),
             rng: plan.stream(&format!("client {index}")),
             sessions: BTreeMap::new(),
             windows: BTreeMap::new(),
             open: BTreeMap::new(),
             requests: BTreeMap::new(),
-            heard_at: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             operations: 0,
             last_request: index as u64 * REQUESTS_PER_CLIENT,
             tokens: Vec::new(),
@@ -326,7 +326,7 @@ impl World {
                 if Self::may_be_duplicated(&request.operation)
                     && let Some(later) = self.network.draw_duplicate_delay()
                 {
-                    let request = Box::new(Request { id: RequestId(id.0 | TWICE), ..request.clone() });
+                    let request = Box::new(Request { id: RequestId(id.0 | DUPLICATE_BIT), ..request.clone() });
                     self.queue.push(at + later, Event::Request { client, node, request, remaining_micros });
                 }
                 let request = Box::new(request);
@@ -368,7 +368,7 @@ impl World {
         let now = Time(self.now);
         let here = &mut self.clients[client];
         let Some((number, node)) = here.requests.remove(&request) else { return };
-        here.heard_at.insert(node, self.now);
+        here.last_contact.insert(node, self.now);
         let Some(open) = here.open.get_mut(&number).filter(|open| open.request == Some(request)) else { return };
         match result {
             Ok(answer) => {
@@ -397,7 +397,7 @@ impl World {
             (Answer::Written { revision, .. }, Operation::Write { write, .. }) => {
                 here.workload.record_revision(&write.key, *revision);
             }
-            (Answer::Accepted { token }, _) if here.rng.u32(..100) < ASKED_PERCENT => {
+            (Answer::Accepted { token }, _) if here.rng.u32(..100) < DURABILITY_CHECK_PERCENT => {
                 here.tokens.push(*token);
             }
             _ => {}

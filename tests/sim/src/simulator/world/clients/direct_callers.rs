@@ -27,38 +27,38 @@ const DEADLINE_MICROS: u64 = 1_000_000;
 /// The open requests of all direct callers.
 #[derive(Debug, Default)]
 pub(crate) struct DirectCallers {
-    asked: u64,
+    request_count: u64,
     pending: BTreeMap<RequestId, PendingCall>,
 }
 
 #[derive(Debug)]
 struct PendingCall {
-    spell: u64,
+    episode: u64,
     recorded: u64,
     operation: Operation,
 }
 
 impl World {
     /// Reads a key linearizably at a node that [`crate::simulator::world::faults::deposed_leaders`] watches.
-    pub(crate) fn read_directly(&mut self, node: usize, shard: ShardId, key: Key, spell: u64) {
-        self.ask_directly(node, shard, Operation::Get { key, consistency: Consistency::Linearizable }, spell);
+    pub(crate) fn read_directly(&mut self, node: usize, shard: ShardId, key: Key, episode: u64) {
+        self.ask_directly(node, shard, Operation::Get { key, consistency: Consistency::Linearizable }, episode);
     }
 
     /// Writes a value to a key at the node; no other write has this value.
-    pub(crate) fn write_directly(&mut self, node: usize, shard: ShardId, key: Key, spell: u64) {
-        let value = Bytes::from(format!("b{}.", self.direct_callers.asked));
+    pub(crate) fn write_directly(&mut self, node: usize, shard: ShardId, key: Key, episode: u64) {
+        let value = Bytes::from(format!("b{}.", self.direct_callers.request_count));
         let action = Action::Put(Value::new(value).expect("a short value is a value"));
         let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
-        self.ask_directly(node, shard, Operation::Write { write, durability: Some(Durability::Sync) }, spell);
+        self.ask_directly(node, shard, Operation::Write { write, durability: Some(Durability::Sync) }, episode);
     }
 
-    fn ask_directly(&mut self, node: usize, shard: ShardId, operation: Operation, spell: u64) {
+    fn ask_directly(&mut self, node: usize, shard: ShardId, operation: Operation, episode: u64) {
         let now = self.now;
         let client = self.clients.len() + usize::from(matches!(operation, Operation::Write { .. }));
         let machine = &mut self.machines[node];
         let Some(process) = &mut machine.process else { return };
-        self.direct_callers.asked += 1;
-        let id = RequestId(DIRECT_CALLERS | self.direct_callers.asked);
+        self.direct_callers.request_count += 1;
+        let id = RequestId(DIRECT_CALLERS | self.direct_callers.request_count);
         let deadline = Time(machine.clock.at(now).0 + DEADLINE_MICROS);
         process.serving.insert(id, (client, shard, operation.clone(), now));
         let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
@@ -66,14 +66,14 @@ impl World {
         let recorded = self.observer.history.invoke(client as u64, call, moment);
         self.trace.record([now, id.0, recorded]);
         self.trace.log(now, || format!("beside n{} {recorded} is asked as {id}: {operation:?}", node + 1));
-        self.direct_callers.pending.insert(id, PendingCall { spell, recorded, operation: operation.clone() });
+        self.direct_callers.pending.insert(id, PendingCall { episode, recorded, operation: operation.clone() });
         self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
     /// Records the answer to a direct caller.
     pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
         let pending = self.direct_callers.pending.remove(&request);
-        let PendingCall { spell, recorded, operation } = pending.expect("a direct caller's request is answered once");
+        let PendingCall { episode, recorded, operation } = pending.expect("a direct caller's request is answered once");
         let told = match &result {
             Ok(answer) => record::answer(answer),
             Err(error) => record::failure(error),
@@ -83,7 +83,7 @@ impl World {
             .operations
             .entry((record::operation_label(&operation), record::result_label(&told)))
             .or_default() += 1;
-        self.record_episode_answer(spell, &operation, &told);
+        self.record_episode_answer(episode, &operation, &told);
         let moment = self.observer.own_moment();
         self.observer.history.complete(recorded, told, moment);
     }

@@ -25,7 +25,7 @@ impl World {
 
     /// Notes the end of an operation, if the run keeps these times.
     pub(super) fn record_latency(&mut self, open: &PendingOperation, told: &history::Answer) {
-        let Some(calls) = &mut self.ended_calls else { return };
+        let Some(calls) = &mut self.completed_calls else { return };
         let failure = match told {
             history::Answer::Failed { kind, .. } if *kind != ErrorKind::Conflict => Some(*kind),
             _ => None,

@@ -44,10 +44,10 @@ impl World {
     pub(crate) fn ask_for_map(&mut self, client: usize) {
         let nodes = self.machines.len();
         let here = &mut self.clients[client];
-        if here.asks_for_map {
+        if here.is_fetching_map {
             return;
         }
-        here.asks_for_map = true;
+        here.is_fetching_map = true;
         // A client with a map may ask any node; a client without one asks only the node that it was configured with.
         // That node may be lost for good, so that in the quiet phase the user names the others too.
         let knows_more = here.router.map().is_some() || !self.plan.clients.one_endpoint || self.quiet;
@@ -68,7 +68,7 @@ impl World {
                 }
             }
             MapEvent::Timeout { client } => {
-                self.clients[client].asks_for_map = false;
+                self.clients[client].is_fetching_map = false;
                 if !self.clients[client].is_idle() {
                     self.ask_for_map_if_wanted(client);
                 }
@@ -80,7 +80,7 @@ impl World {
     pub(crate) fn push_map(&mut self, client: usize, node: usize) {
         let Some(process) = self.machines[node].process.as_ref().filter(|_| self.plan.clients.pushes) else { return };
         let version = process.node.map().version;
-        let told = self.maps_told.entry((client, node, self.machines[node].start)).or_default();
+        let told = self.maps_pushed.entry((client, node, self.machines[node].start)).or_default();
         if version > *told {
             *told = version;
             self.send_map(client, node);

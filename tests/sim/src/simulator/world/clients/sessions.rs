@@ -25,7 +25,7 @@ use crate::simulator::world::{Event, World};
 /// How long a client waits for a session to be opened, in microseconds.
 const OPENING_MICROS_MAX: u64 = 5_000_000;
 /// How often a client without a map looks for one, in microseconds.
-const MAP_MICROS: u64 = 20_000;
+const MAP_POLL_MICROS: u64 = 20_000;
 /// How often a client looks for room in a full session, in microseconds.
 const CAPACITY_POLL_MICROS: u64 = 5_000;
 
@@ -138,10 +138,10 @@ impl World {
         if let Some(shard) = open.shard {
             return self.in_session(client, number, shard);
         }
-        if self.now + MAP_MICROS < open.deadline {
+        if self.now + MAP_POLL_MICROS < open.deadline {
             open.wakes += 1;
             let wake = open.wakes;
-            self.queue.push(self.now + MAP_MICROS, Event::Wake { client, operation: number, wake });
+            self.queue.push(self.now + MAP_POLL_MICROS, Event::Wake { client, operation: number, wake });
             // As an attempt without a row does. The answer of a node that lags may have ended the wish for a map.
             return self.ask_for_map(client);
         }

@@ -13,7 +13,7 @@ impl World {
         let here = &self.clients[client];
         let Some((_, node)) = here.requests.get(&request) else { return };
 
-        match here.heard_at.get(node).map(|heard_at| heard_at + SILENCE_TIMEOUT_MICROS) {
+        match here.last_contact.get(node).map(|heard_at| heard_at + SILENCE_TIMEOUT_MICROS) {
             Some(silent_at) if silent_at > self.now => self.queue.push(silent_at, Event::Silence { client, request }),
             _ => self.client_unanswered(client, request, LastResult::NoAnswer),
         }

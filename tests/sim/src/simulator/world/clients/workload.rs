@@ -49,7 +49,7 @@ pub struct Keys {
     /// The keys that clients use; `unknown` counts each key's writes with an unknown outcome.
     in_use: Vec<Key>,
     unknown: Vec<u32>,
-    given_up: Vec<Key>,
+    retired: Vec<Key>,
     /// The number of names used so far.
     names: u64,
 }
@@ -58,7 +58,7 @@ impl Keys {
     /// The planned number of keys, and one more for each shard that none of them reaches.
     #[must_use]
     pub fn new(plan: &Plan, map: ShardMap) -> Self {
-        let mut keys = Self { map, in_use: Vec::new(), unknown: Vec::new(), given_up: Vec::new(), names: 0 };
+        let mut keys = Self { map, in_use: Vec::new(), unknown: Vec::new(), retired: Vec::new(), names: 0 };
         for _ in 0..plan.workload.keys {
             let key = keys.next_name();
             keys.in_use.push(key);
@@ -82,7 +82,7 @@ impl Keys {
     /// All keys that were ever in use.
     #[must_use]
     pub fn all(&self) -> Vec<Key> {
-        self.given_up.iter().chain(&self.in_use).cloned().collect()
+        self.retired.iter().chain(&self.in_use).cloned().collect()
     }
 
     /// The shard of each key.
@@ -112,7 +112,7 @@ impl Keys {
         };
         if self.unknown[place] >= UNKNOWN_MAX {
             let fresh = self.next_in(self.shard_of(key));
-            self.given_up.push(std::mem::replace(&mut self.in_use[place], fresh));
+            self.retired.push(std::mem::replace(&mut self.in_use[place], fresh));
             self.unknown[place] = 0;
         }
     }

@@ -29,7 +29,7 @@ const BACK_MICROS_MIN: u64 = 600_000_000;
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The pieces in order of time; there is at least one.
-    pieces: Vec<ClockSegment>,
+    segments: Vec<ClockSegment>,
 }
 
 /// A period in which a clock runs at one rate.
@@ -38,7 +38,7 @@ struct ClockSegment {
     /// Simulated time at which it begins, in microseconds.
     from_micros: u64,
     /// The clock's time at that moment.
-    shows: u64,
+    start_reading: u64,
     /// How much too fast the clock runs, in parts per million; negative if it is too slow.
     drift_ppm: i64,
 }
@@ -47,7 +47,7 @@ impl ClockSegment {
     fn at(self, micros: u64) -> u64 {
         let elapsed = micros.saturating_sub(self.from_micros);
         let drift = i128::from(elapsed) * i128::from(self.drift_ppm) / 1_000_000;
-        self.shows + elapsed.saturating_add_signed(drift as i64)
+        self.start_reading + elapsed.saturating_add_signed(drift as i64)
     }
 
     fn rate_ppm(self) -> i128 {
@@ -59,7 +59,7 @@ impl Clock {
     /// A clock that shows `offset_micros` at simulated time 0 and runs `drift_ppm` parts per million too fast.
     #[must_use]
     pub fn new(offset_micros: u64, drift_ppm: i64) -> Self {
-        Self { pieces: vec![ClockSegment { from_micros: 0, shows: offset_micros, drift_ppm }] }
+        Self { segments: vec![ClockSegment { from_micros: 0, start_reading: offset_micros, drift_ppm }] }
     }
 
     /// The clock's time at a simulated time, which must not lie before the clock's last change.
@@ -79,37 +79,41 @@ impl Clock {
     /// jump skipped that time: the moment of the jump.
     #[must_use]
     pub fn shown_at(&self, own: Time, by: u64) -> u64 {
-        let has = |piece: &ClockSegment| piece.from_micros <= by && piece.shows <= own.0;
-        let Some(place) = self.pieces.iter().rposition(has) else { return 0 };
-        let piece = self.pieces[place];
-        let elapsed = i128::from(own.0 - piece.shows) * 1_000_000 / piece.rate_ppm();
-        let end = self.pieces.get(place + 1).map_or(u64::MAX, |next| next.from_micros);
+        let has = |piece: &ClockSegment| piece.from_micros <= by && piece.start_reading <= own.0;
+        let Some(place) = self.segments.iter().rposition(has) else { return 0 };
+        let piece = self.segments[place];
+        let elapsed = i128::from(own.0 - piece.start_reading) * 1_000_000 / piece.rate_ppm();
+        let end = self.segments.get(place + 1).map_or(u64::MAX, |next| next.from_micros);
         // Twice the error that rounding may have added.
         (piece.from_micros + elapsed as u64).saturating_sub(2).min(end).min(by)
     }
 
     /// Runs at this rate from now on, in millionths of true time.
     pub fn run_at(&mut self, now: u64, rate_ppm: u64) {
-        let shows = self.at(now).0;
-        self.pieces.push(ClockSegment { from_micros: now, shows, drift_ppm: rate_ppm as i64 - TRUE_RATE_PPM as i64 });
+        let start_reading = self.at(now).0;
+        self.segments.push(ClockSegment {
+            from_micros: now,
+            start_reading,
+            drift_ppm: rate_ppm as i64 - TRUE_RATE_PPM as i64,
+        });
     }
 
     /// Jumps by so many microseconds; a jump back ends at zero.
     pub fn jump(&mut self, now: u64, micros: i64) {
-        let shows = self.at(now).0.saturating_add_signed(micros);
-        self.pieces.push(ClockSegment { from_micros: now, shows, drift_ppm: self.last().drift_ppm });
+        let start_reading = self.at(now).0.saturating_add_signed(micros);
+        self.segments.push(ClockSegment { from_micros: now, start_reading, drift_ppm: self.last().drift_ppm });
     }
 
     /// Returns to the rate that the clock began with.
     pub fn reset_rate(&mut self, now: u64) {
-        let (first, last) = (self.pieces[0].drift_ppm, self.last().drift_ppm);
+        let (first, last) = (self.segments[0].drift_ppm, self.last().drift_ppm);
         if first != last {
             self.run_at(now, (TRUE_RATE_PPM as i64 + first) as u64);
         }
     }
 
     fn last(&self) -> ClockSegment {
-        *self.pieces.last().expect("a clock has a piece")
+        *self.segments.last().expect("a clock has a piece")
     }
 }
 

@@ -108,7 +108,7 @@ impl World {
             Err(StartError::SettingsMismatch(reason)) => {
                 self.trace.log(self.now, || format!("n{} may not start so: {reason}", node + 1));
                 // The settings must still be wrong now: a node that was corrected has no reason to refuse.
-                if self.machines[node].member.as_ref().is_none_or(|member| member.otherwise.is_none()) {
+                if self.machines[node].member.as_ref().is_none_or(|member| member.wrong_settings.is_none()) {
                     self.fail("a node ends only for a reason", format!("node {} did not start: {reason}", node + 1));
                 }
             }

@@ -15,7 +15,7 @@ use crate::{disk::SimDisk, simulator::plan::Plan};
 pub struct Member {
     pub(crate) settings: BootstrapSettings,
     /// The wrong settings that the node is started with, while it has any.
-    pub(crate) otherwise: Option<BootstrapSettings>,
+    pub(crate) wrong_settings: Option<BootstrapSettings>,
     /// The running process's side of the protocol.
     pub(crate) bootstrapper: Option<Bootstrapper>,
     /// The opened directory, which waits until the cluster is founded.
@@ -24,7 +24,7 @@ pub struct Member {
     /// The condition that the process says it waits for.
     pub(crate) waits_for: Option<String>,
     /// The reason for which the process ended by itself.
-    pub(crate) ended: Option<String>,
+    pub(crate) exit_reason: Option<String>,
     /// The starts that the node's directory remembers, while the process runs.
     pub(crate) starts: Starts,
     /// Draws the random choices about starts.
@@ -34,7 +34,7 @@ pub struct Member {
     /// A copy of the disk from an earlier moment.
     pub(crate) copy: Option<SimDisk>,
     /// Whether the disk was replaced by an older copy, so that the node may take no part.
-    pub(crate) is_put_back: bool,
+    pub(crate) is_rolled_back: bool,
     /// The incarnations of lost disks.
     pub(crate) wiped: Vec<Incarnation>,
     pub(crate) rng: Rng,
@@ -73,17 +73,17 @@ impl Member {
 
         Self {
             settings,
-            otherwise: None,
+            wrong_settings: None,
             bootstrapper: None,
             directory: None,
             refusals: RefusalTracker::default(),
             waits_for: None,
-            ended: None,
+            exit_reason: None,
             starts: Starts::default(),
             starts_rng: plan.stream(&format!("starts {id}")),
             undetected_exit: None,
             copy: None,
-            is_put_back: false,
+            is_rolled_back: false,
             wiped: Vec::new(),
             rng: plan.stream(&format!("member {id}")),
             cut_percent,

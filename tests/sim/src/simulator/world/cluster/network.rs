@@ -56,8 +56,8 @@ pub struct Network {
     /// The time at which the last envelope of each link and lane arrives.
     last_arrival: Vec<[u64; LANES]>,
     /// The effects of bursts on messages.
-    pub(crate) weather: Disturbances,
-    weather_rng: Rng,
+    pub(crate) disturbances: Disturbances,
+    disturbances_rng: Rng,
     /// Counts of envelopes and of their fates.
     pub counts: NetworkCounts,
 }
@@ -70,7 +70,7 @@ pub struct NetworkCounts {
     /// Envelopes lost.
     pub lost: u64,
     /// Envelopes delivered twice.
-    pub twice: u64,
+    pub duplicated: u64,
     /// Envelopes delivered very late.
     pub late: u64,
 }
@@ -93,8 +93,8 @@ impl Network {
             positions: Vec::new(),
             message_bytes_max: vec![usize::MAX; ends * ends],
             last_arrival: vec![[0; LANES]; ends * ends],
-            weather: Disturbances::default(),
-            weather_rng: plan.stream("weather"),
+            disturbances: Disturbances::default(),
+            disturbances_rng: plan.stream("weather"),
             counts: NetworkCounts::default(),
         }
     }
@@ -103,7 +103,7 @@ impl Network {
     pub fn send(&mut self, now: u64, from: Endpoint, to: Endpoint, lane: usize) -> Delivery {
         self.counts.sent += 1;
         let link = from * self.ends + to;
-        let turn = self.weather.draw_effect(&mut self.weather_rng);
+        let turn = self.disturbances.draw_effect(&mut self.disturbances_rng);
         let lost = self.cuts[link] > 0
             || self.chance(self.links.drop_ppm)
             || matches!(turn, DisturbanceEffect::Lost | DisturbanceEffect::Corrupted);
@@ -136,11 +136,11 @@ impl Network {
 
         let mut again = None;
         if self.chance(self.links.duplicate_ppm) {
-            self.counts.twice += 1;
+            self.counts.duplicated += 1;
             again = Some(at + self.jitter());
         }
-        if let Some(later) = self.weather.draw_duplicate_delay(&mut self.weather_rng) {
-            self.counts.twice += 1;
+        if let Some(later) = self.disturbances.draw_duplicate_delay(&mut self.disturbances_rng) {
+            self.counts.duplicated += 1;
             again = Some(at + later);
         }
         Delivery::Arrives(at, again)
@@ -148,7 +148,7 @@ impl Network {
 
     /// Whether a client's request or answer is delivered once more, and how much later.
     pub fn draw_duplicate_delay(&mut self) -> Option<u64> {
-        self.weather.draw_duplicate_delay(&mut self.weather_rng)
+        self.disturbances.draw_duplicate_delay(&mut self.disturbances_rng)
     }
 
     /// Cuts a link in one direction.
@@ -224,7 +224,7 @@ impl Network {
         self.links.drop_ppm = 0;
         self.links.duplicate_ppm = 0;
         self.links.late_ppm = 0;
-        self.weather = Disturbances::default();
+        self.disturbances = Disturbances::default();
     }
 
     fn chance(&mut self, ppm: u32) -> bool {

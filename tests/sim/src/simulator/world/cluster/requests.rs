@@ -17,7 +17,7 @@ pub(crate) const WATCHES: u64 = 1 << 57;
 /// Marks the request ids of direct callers.
 pub(crate) const DIRECT_CALLERS: u64 = 1 << 58;
 /// Marks the number of a duplicated request, whose answer is dropped.
-pub(crate) const TWICE: u64 = 1 << 59;
+pub(crate) const DUPLICATE_BIT: u64 = 1 << 59;
 
 impl World {
     pub(crate) fn request(&mut self, client: usize, node: usize, mut request: Request, remaining_micros: u64) {
@@ -65,7 +65,7 @@ impl World {
         }
         self.trace.record([self.now, request.0, u64::from(result.is_ok())]);
         self.trace.log(self.now, || format!("n{} answers {request}: {result:?}", node + 1));
-        if request.0 & TWICE != 0 {
+        if request.0 & DUPLICATE_BIT != 0 {
             return;
         }
 

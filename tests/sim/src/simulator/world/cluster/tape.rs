@@ -43,7 +43,7 @@ pub(crate) struct Tape {
     pub(crate) node: usize,
     disk: SimDisk,
     /// The notes, each with the number of images taken before it.
-    notes: Vec<(usize, TapeEvent)>,
+    events: Vec<(usize, TapeEvent)>,
 }
 
 /// The contents that a restart from an image must find.
@@ -65,13 +65,13 @@ impl Tape {
     /// Begins to record the disk of a machine.
     pub(crate) fn new(node: usize, disk: &SimDisk) -> Self {
         disk.record_images();
-        Self { node, disk: disk.clone(), notes: Vec::new() }
+        Self { node, disk: disk.clone(), events: Vec::new() }
     }
 
     /// Adds a note, if it is about the recorded machine.
     pub(crate) fn record(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if node == self.node {
-            self.notes.push((self.disk.images_taken(), note()));
+            self.events.push((self.disk.images_taken(), note()));
         }
     }
 
@@ -82,7 +82,7 @@ impl Tape {
     /// If the contents that a start found contradict the promises before it.
     pub(crate) fn end(self, begin: ExpectedState, shards: &[ShardId]) -> Result<Vec<(Image, ExpectedState)>, String> {
         let mut promise = begin;
-        let mut notes = self.notes.into_iter().peekable();
+        let mut notes = self.events.into_iter().peekable();
         let mut out = Vec::new();
         for (number, image) in self.disk.take_images().into_iter().enumerate() {
             while let Some((_, note)) = notes.next_if(|(at, _)| *at <= number) {

@@ -27,7 +27,7 @@ use crate::{
 
 const TOPIC_ID: u64 = 7;
 /// Timers without a head start again for ever, so the forger deletes its keys in the end: so many in one call.
-const DELETES_AT_ONCE: usize = 16;
+const DELETES_PER_CALL: usize = 16;
 
 /// Whether a key belongs to the forger's topic.
 pub(crate) fn is_forged(key: &Key) -> bool {
@@ -100,7 +100,7 @@ fn extra(rng: &mut Rng) -> Extra {
         delayed,
         parked,
         retries: number(rng),
-        groups: vec![GroupExtra { name: group(), is_turn_of_new: rng.bool(), retries: number(rng), returns }],
+        groups: vec![GroupExtra { name: group(), new_goes_first: rng.bool(), retries: number(rng), returns }],
         retired: vec![retired; rng.usize(..2)],
         ..Extra::default()
     }
@@ -202,7 +202,7 @@ impl World {
     /// No ledger tells the judge of expiry about the deadlines that the rules set in the forger's topic.
     pub(super) fn record_forged_step(&mut self, step: &TopicStep) {
         *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
-        for (key, ttl) in &step.timed {
+        for (key, ttl) in &step.ttls {
             self.data.expiry.record_ttl(key.clone(), *ttl, 0);
         }
     }
@@ -228,7 +228,7 @@ impl World {
                 return;
             }
 
-            transaction.mutations.truncate(DELETES_AT_ONCE);
+            transaction.mutations.truncate(DELETES_PER_CALL);
             self.transact(0, transaction);
             self.run_until(self.now + 1_000_000);
         }

@@ -43,7 +43,7 @@ pub(crate) struct ActiveWatch {
     behind: BTreeMap<u64, u32>,
     /// The number of times that it has heard that its history is lost.
     pub(crate) losses: u32,
-    pub(super) judge: WatchChecker,
+    pub(super) checker: WatchChecker,
 }
 
 impl ActiveWatch {
@@ -75,7 +75,7 @@ impl World {
             paused_until: 0,
             behind: BTreeMap::new(),
             losses: 0,
-            judge: WatchChecker::new(range.clone(), is_initial, self.observer.moment()),
+            checker: WatchChecker::new(range.clone(), is_initial, self.observer.moment()),
             range,
         });
         let after = data.rng.u64(..=micros_max);
@@ -112,13 +112,13 @@ impl World {
         for ask in watcher.next_calls(map, watching.near) {
             self.data.last += 1;
             let id = RequestId(WATCHES | self.data.last);
-            self.data.asked.insert(id, (number, ask.id));
+            self.data.watch_requests.insert(id, (number, ask.id));
             self.queue.push(self.now + ask.backoff_micros, Event::Data(DataEvent::Ask(id, Box::new(ask))));
         }
     }
 
     pub(super) fn send_watch_request(&mut self, id: RequestId, ask: WatchCall) {
-        let Some((number, _)) = self.data.asked.get(&id) else { return };
+        let Some((number, _)) = self.data.watch_requests.get(&id) else { return };
         let client = self.data.watches[*number].client;
         let Some(node) = (ask.node.0 as usize).checked_sub(1) else {
             return self.watch_answered(id, Err(Error::not_applied(ErrorKind::NoQuorum, "the map names no node")));
@@ -132,7 +132,9 @@ impl World {
 
     /// A request of a watch has its result. Later results of the same request are ignored.
     pub(crate) fn watch_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
-        let Some((number, id)) = self.data.asked.remove(&request).filter(|_| !self.data.is_after_loss) else { return };
+        let Some((number, id)) = self.data.watch_requests.remove(&request).filter(|_| !self.data.is_after_loss) else {
+            return;
+        };
         self.take_effects();
         *self.counts.operations.entry(("changes", if result.is_ok() { "ok" } else { "failed" })).or_default() += 1;
 
@@ -215,15 +217,15 @@ impl World {
         let watching = &mut self.data.watches[number];
         let versions = &self.data.versions;
         match news {
-            News::Started => watching.judge.started(now),
+            News::Started => watching.checker.started(now),
             News::HistoryLost => {
                 watching.losses += 1;
-                watching.judge.history_lost(now);
+                watching.checker.history_lost(now);
             }
-            News::Synced => watching.judge.synced(versions)?,
+            News::Synced => watching.checker.synced(versions)?,
             News::Events(events) => {
                 for event in events {
-                    watching.judge.check_event(event, versions)?;
+                    watching.checker.check_event(event, versions)?;
                     let Start::After(before) = &mut watching.start else {
                         return Err("an event before the start".to_owned());
                     };
@@ -243,7 +245,7 @@ impl World {
     /// Begins a watch again from its last token, as after the restart of its client.
     pub(crate) fn restart_watch(&mut self, number: usize) {
         self.data.watches[number].watcher = None;
-        self.data.asked.retain(|_, (watch, _)| *watch != number);
+        self.data.watch_requests.retain(|_, (watch, _)| *watch != number);
         let micros = self.data.rng.u64(1_000..500_000);
         self.pause_watch(number, micros);
     }
@@ -251,7 +253,7 @@ impl World {
     /// Describes a change that a watch has not heard of.
     pub(crate) fn undelivered_change(&self) -> Option<String> {
         let lacking =
-            |watching: &ActiveWatch| watching.judge.missing_change(&self.data.versions, self.observer.moment());
+            |watching: &ActiveWatch| watching.checker.missing_change(&self.data.versions, self.observer.moment());
         self.data
             .watches
             .iter()

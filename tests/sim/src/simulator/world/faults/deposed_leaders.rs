@@ -85,7 +85,7 @@ enum DeposeMethod {
 }
 
 /// One of these is drawn, with equal chances.
-const HOWS: [DeposeMethod; 5] = [
+const DEPOSE_METHODS: [DeposeMethod; 5] = [
     DeposeMethod::HandsOver,
     DeposeMethod::HandsOver,
     DeposeMethod::FallsSilent,
@@ -93,7 +93,7 @@ const HOWS: [DeposeMethod; 5] = [
     DeposeMethod::Unanswered,
 ];
 /// Those of runs with read leases.
-const HOWS_WITH_LEASES: [DeposeMethod; 7] = [
+const DEPOSE_METHODS_WITH_LEASES: [DeposeMethod; 7] = [
     DeposeMethod::HandsOver,
     DeposeMethod::FallsSilent,
     DeposeMethod::Unanswered,
@@ -113,7 +113,7 @@ struct Episode {
     node: usize,
     term: Term,
     key: Key,
-    how: DeposeMethod,
+    method: DeposeMethod,
     until: u64,
     /// From then on no message of the leader reaches the others.
     cut_off_at: u64,
@@ -152,16 +152,16 @@ pub(crate) struct StaleLeaderInjector {
     often: f64,
     /// The number of periods drawn so far.
     drawn: u64,
-    spells: Vec<Episode>,
+    episodes: Vec<Episode>,
 }
 
 impl StaleLeaderInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, spells: Vec::new() }
+        Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, episodes: Vec::new() }
     }
 
     fn episode(&mut self, number: u64) -> Option<&mut Episode> {
-        self.spells.iter_mut().find(|spell| spell.number == number)
+        self.episodes.iter_mut().find(|episode| episode.number == number)
     }
 }
 
@@ -173,16 +173,16 @@ impl Episode {
         from: usize,
         to: usize,
         message: &PeerMessage,
-        heard: Option<Term>,
+        leader_term: Option<Term>,
     ) -> MessageAction {
         let late = |rng: &mut Rng, most: u64| {
             if most == 0 { MessageAction::Deliver } else { MessageAction::DeliverAt(now + rng.u64(most / 2..=most)) }
         };
         match message {
             PeerMessage::Raft { shard, message } if *shard == self.shard => {
-                let is_news = to == self.node && heard.is_some_and(|heard| message.term > heard);
+                let is_news = to == self.node && leader_term.is_some_and(|leader_term| message.term > leader_term);
                 let is_silent =
-                    matches!(self.how, DeposeMethod::FallsSilent | DeposeMethod::IsCutOff) || now >= self.cut_off_at;
+                    matches!(self.method, DeposeMethod::FallsSilent | DeposeMethod::IsCutOff) || now >= self.cut_off_at;
                 let is_silenced = from == self.node && is_silent;
                 let is_timeout_now = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
                 match () {
@@ -190,10 +190,10 @@ impl Episode {
                         MessageAction::DeliverAt(now + self.timeout_now_late_micros)
                     }
                     () if is_silenced && message.term <= self.term => MessageAction::Lost,
-                    () if is_news && self.how != DeposeMethod::Unanswered && self.is_held => {
+                    () if is_news && self.method != DeposeMethod::Unanswered && self.is_held => {
                         MessageAction::DeliverAt(self.until)
                     }
-                    () if is_news && self.how != DeposeMethod::Unanswered => MessageAction::Lost,
+                    () if is_news && self.method != DeposeMethod::Unanswered => MessageAction::Lost,
                     () => MessageAction::Deliver,
                 }
             }
@@ -215,22 +215,22 @@ impl Episode {
 impl World {
     /// Schedules the next period, if the plan has any.
     pub(crate) fn schedule_stale_leader(&mut self) {
-        let StaleLeaderInjector { rng, often, .. } = &mut self.unaware;
+        let StaleLeaderInjector { rng, often, .. } = &mut self.stale_leaders;
         self.queue.push_at_random_time(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
     }
 
     pub(crate) fn stale_leader_event(&mut self, unaware: &StaleLeaderEvent) {
         if self.quiet {
-            return self.unaware.spells.clear();
+            return self.stale_leaders.episodes.clear();
         }
         match unaware {
             StaleLeaderEvent::Begin => {
-                self.unaware.drawn += 1;
-                self.counts.unaware_drawn = self.unaware.drawn;
+                self.stale_leaders.drawn += 1;
+                self.counts.stale_leaders_drawn = self.stale_leaders.drawn;
                 // A generator of its own for each period, so that the next period is the same whatever happens in this
                 // one.
-                let rng = Rng::with_seed(self.unaware.rng.u64(..));
-                if self.plan.unaware.kept.keeps(self.unaware.drawn) {
+                let rng = Rng::with_seed(self.stale_leaders.rng.u64(..));
+                if self.plan.unaware.kept.keeps(self.stale_leaders.drawn) {
                     self.begin_episode(rng);
                 }
                 self.schedule_stale_leader();
@@ -246,29 +246,30 @@ impl World {
         let shard = ShardId(rng.u64(1..=self.plan.shards));
         let Some((node, term)) = self.newest_leader(shard) else { return };
         let keys = self.keys.in_shard(shard);
-        let number = self.unaware.drawn;
+        let number = self.stale_leaders.drawn;
         let election_micros = self.plan.election_micros();
 
-        let hows: &[DeposeMethod] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
-        let how = hows[rng.usize(..hows.len())];
+        let methods: &[DeposeMethod] =
+            if self.plan.settings.read_lease { &DEPOSE_METHODS_WITH_LEASES } else { &DEPOSE_METHODS };
+        let method = methods[rng.usize(..methods.len())];
         let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
         let transfer_delay = if rng.bool() { rng.u64(..TRANSFER_DELAY_MICROS_MAX) } else { 0 };
-        let lost = if how == DeposeMethod::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
-        let cut_off_at = match how {
+        let lost = if method == DeposeMethod::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
+        let cut_off_at = match method {
             DeposeMethod::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
             DeposeMethod::VotersRestart => self.now + TRANSFER_DELAY_MICROS_MAX + rng.u64(..election_micros),
             _ => u64::MAX,
         };
         let timeout_now_late_micros =
-            if how == DeposeMethod::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
+            if method == DeposeMethod::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
 
-        let spell = Episode {
+        let episode = Episode {
             number,
             shard,
             node,
             term,
             key: keys[rng.usize(..keys.len())].clone(),
-            how,
+            method,
             until: self.now + rng.u64(election_micros..=5 * election_micros),
             cut_off_at,
             timeout_now_late_micros,
@@ -283,13 +284,13 @@ impl World {
             rng,
         };
 
-        self.counts.unaware += 1;
-        self.trace.log(self.now, || format!("UNAWARE {spell:?}"));
-        self.trace.mark(self.now, Some(node), || format!("unaware {number}: {how:?}, the leader of s{shard}"));
-        self.unaware.spells.push(spell);
+        self.counts.stale_leaders += 1;
+        self.trace.log(self.now, || format!("UNAWARE {episode:?}"));
+        self.trace.mark(self.now, Some(node), || format!("unaware {number}: {method:?}, the leader of s{shard}"));
+        self.stale_leaders.episodes.push(episode);
         self.continue_episode(number);
 
-        match how {
+        match method {
             DeposeMethod::HandsOver | DeposeMethod::HandsOverLate => {
                 self.queue.push(
                     self.now + transfer_delay,
@@ -307,7 +308,7 @@ impl World {
     }
 
     fn restart_voters(&mut self, number: u64) {
-        let Some(&mut Episode { node, shard, .. }) = self.unaware.episode(number) else { return };
+        let Some(&mut Episode { node, shard, .. }) = self.stale_leaders.episode(number) else { return };
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             if self.machines[other].shard_status(shard).is_some() {
                 self.stop(other, false, "is killed while it may have promised");
@@ -318,10 +319,12 @@ impl World {
 
     /// Asks the leader to transfer its leadership to another replica.
     fn transfer_leadership_unnoticed(&mut self, number: u64) {
-        let Some(spell) = self.unaware.spells.iter_mut().find(|spell| spell.number == number) else { return };
-        let node = spell.node;
-        let shard = spell.shard;
-        let random = spell.rng.usize(..);
+        let Some(episode) = self.stale_leaders.episodes.iter_mut().find(|episode| episode.number == number) else {
+            return;
+        };
+        let node = episode.node;
+        let shard = episode.shard;
+        let random = episode.rng.usize(..);
         let stands = |other: &usize| *other != node && self.machines[*other].shard_status(shard).is_some();
         let others: Vec<usize> = (0..self.machines.len()).filter(stands).collect();
         if !others.is_empty() {
@@ -341,15 +344,15 @@ impl World {
     /// Lets the direct callers send their next requests. The period ends when its time is over or the node no longer
     /// leads.
     fn continue_episode(&mut self, number: u64) {
-        let Some(spell) = self.unaware.episode(number) else { return };
-        let shard = spell.shard;
-        let node = spell.node;
-        let key = spell.key.clone();
-        let period = spell.period;
-        let reads = spell.reads < READS_MAX;
-        let until = spell.until;
-        let term = spell.term;
-        let is_left_alone = spell.how == DeposeMethod::Unanswered;
+        let Some(episode) = self.stale_leaders.episode(number) else { return };
+        let shard = episode.shard;
+        let node = episode.node;
+        let key = episode.key.clone();
+        let period = episode.period;
+        let reads = episode.reads < READS_MAX;
+        let until = episode.until;
+        let term = episode.term;
+        let is_left_alone = episode.method == DeposeMethod::Unanswered;
 
         let status = self.machines[node].shard_status(shard);
         let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
@@ -358,17 +361,17 @@ impl World {
         }
 
         if reads {
-            self.unaware.episode(number).expect("it goes on").reads += 1;
+            self.stale_leaders.episode(number).expect("it goes on").reads += 1;
             self.read_directly(node, shard, key.clone(), number);
         }
 
         let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || is_left_alone);
         if let Some((other, _)) = newest {
-            let spell = self.unaware.episode(number).expect("it goes on");
-            self.counts.unaware_deposed += u64::from(other != node && !spell.is_deposed);
-            spell.is_deposed |= other != node;
-            if !spell.writes {
-                spell.writes = true;
+            let episode = self.stale_leaders.episode(number).expect("it goes on");
+            self.counts.stale_leaders_deposed += u64::from(other != node && !episode.is_deposed);
+            episode.is_deposed |= other != node;
+            if !episode.writes {
+                episode.writes = true;
                 self.write_directly(other, shard, key, number);
             }
         }
@@ -377,41 +380,45 @@ impl World {
     }
 
     fn end_episode(&mut self, number: u64) {
-        let Some(place) = self.unaware.spells.iter().position(|spell| spell.number == number) else { return };
-        let spell = self.unaware.spells.remove(place);
-        if spell.writes {
+        let Some(place) = self.stale_leaders.episodes.iter().position(|episode| episode.number == number) else {
+            return;
+        };
+        let episode = self.stale_leaders.episodes.remove(place);
+        if episode.writes {
             // The node that was asked may be gone, so the outcome of the write is unknown.
             let unknown =
                 history::Answer::Failed { kind: ErrorKind::Timeout, outcome: Outcome::Unknown, current: None };
-            self.keys.record_write(&spell.key, &unknown);
+            self.keys.record_write(&episode.key, &unknown);
         }
     }
 
     /// Notes that a direct caller got an answer.
     pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
-        let Some(spell) = self.unaware.episode(number) else { return };
+        let Some(episode) = self.stale_leaders.episode(number) else { return };
         match operation {
             Operation::Write { write, .. } => {
-                spell.writes = false;
+                episode.writes = false;
                 self.keys.record_write(&write.key, told);
             }
-            _ => spell.reads -= 1,
+            _ => episode.reads -= 1,
         }
     }
 
     /// Removes the messages that a leader must not hear, or that its followers must not hear, and schedules those that
     /// are only delayed.
     pub(crate) fn filter_stale_leader_messages(&mut self, from: usize, to: usize, messages: &mut Vec<PeerMessage>) {
-        if self.unaware.spells.is_empty() || self.quiet {
+        if self.stale_leaders.episodes.is_empty() || self.quiet {
             return;
         }
 
         let mut later = Vec::new();
         let now = self.now;
         let machines = &self.machines;
-        for spell in self.unaware.spells.iter_mut().filter(|spell| spell.node == from || spell.node == to) {
-            let heard = machines[spell.node].shard_status(spell.shard).map(|status| status.term);
-            messages.retain(|message| match spell.filter_message(now, from, to, message, heard) {
+        for episode in
+            self.stale_leaders.episodes.iter_mut().filter(|episode| episode.node == from || episode.node == to)
+        {
+            let leader_term = machines[episode.node].shard_status(episode.shard).map(|status| status.term);
+            messages.retain(|message| match episode.filter_message(now, from, to, message, leader_term) {
                 MessageAction::Deliver => true,
                 MessageAction::Lost => false,
                 MessageAction::DeliverAt(at) => {
@@ -451,8 +458,8 @@ mod tests {
         let (report, _) = run(plan, Trace::new(None));
         assert!(report.failure.is_none(), "{:?}", report.failure);
         let counts = &report.counts;
-        assert!(counts.unaware >= 10, "{} {}", counts.unaware, counts.unaware_deposed);
-        assert!(counts.unaware_deposed >= 3, "{} {}", counts.unaware, counts.unaware_deposed);
+        assert!(counts.stale_leaders >= 10, "{} {}", counts.stale_leaders, counts.stale_leaders_deposed);
+        assert!(counts.stale_leaders_deposed >= 3, "{} {}", counts.stale_leaders, counts.stale_leaders_deposed);
         assert!(counts.operations[&("get", "ok")] > 0);
         assert!(counts.operations[&("get", "failed")] > 0);
     }
@@ -460,7 +467,7 @@ mod tests {
     fn with_leases(seed: u64, clock_rate_bursts: f64) -> Report {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_leases();
-        plan.bursts.often[Burst::ClockRate as usize] = clock_rate_bursts;
+        plan.bursts.per_minute[Burst::ClockRate as usize] = clock_rate_bursts;
         plan.bursts.lasts_micros = 8_000_000;
         run(plan, Trace::new(None)).0
     }

@@ -282,9 +282,9 @@ impl World {
     /// Makes a leader stand still, and cuts it off from the other nodes, but not from clients, for longer than that.
     /// Whatever it answers then must not be trusted. Just before, the answers to its last questions are held back, so
     /// that they arrive when it continues.
-    fn make_zombie(&mut self, otherwise: usize) {
+    fn make_zombie(&mut self, fallback_node: usize) {
         let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
-        let node = self.leader_of(shard).unwrap_or(otherwise);
+        let node = self.leader_of(shard).unwrap_or(fallback_node);
         let election_micros = self.plan.election_micros();
         let rng = &mut self.injector.rng;
         let before = rng.u64(..200_000);

@@ -34,7 +34,7 @@ pub(crate) enum LeaderLossEvent {
 pub(crate) struct LeaderLossInjector {
     rng: Rng,
     /// The average number of losses in a simulated minute; 0 for none.
-    often: f64,
+    per_minute: f64,
     cut_micros_max: u64,
     /// The number of losses drawn so far.
     drawn: u64,
@@ -43,15 +43,15 @@ pub(crate) struct LeaderLossInjector {
 impl LeaderLossInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
         let losses = &plan.losses;
-        Self { rng: plan.stream("losses"), often: losses.often, cut_micros_max: losses.cut_micros_max, drawn: 0 }
+        Self { rng: plan.stream("losses"), per_minute: losses.often, cut_micros_max: losses.cut_micros_max, drawn: 0 }
     }
 }
 
 impl World {
     /// Schedules the next loss, if the plan has any.
     pub(crate) fn schedule_loss(&mut self) {
-        let LeaderLossInjector { rng, often, .. } = &mut self.losses;
-        self.queue.push_at_random_time(self.now, rng, *often, Event::LeaderLoss(LeaderLossEvent::Isolate));
+        let LeaderLossInjector { rng, per_minute, .. } = &mut self.losses;
+        self.queue.push_at_random_time(self.now, rng, *per_minute, Event::LeaderLoss(LeaderLossEvent::Isolate));
     }
 
     pub(crate) fn loss_event(&mut self, loss: &LeaderLossEvent) {

@@ -14,7 +14,7 @@ use crate::simulator::{
 };
 
 /// How often a stopping node is checked, in microseconds.
-const LOOK_MICROS: u64 = 20_000;
+const POLL_MICROS: u64 = 20_000;
 /// A node that can't transfer its leaderships is stopped after so many microseconds all the same.
 const STOP_MICROS_MAX: u64 = 5_000_000;
 
@@ -67,7 +67,7 @@ impl World {
                     self.enqueue_input(node, Input::PrepareToStop);
                     let until = self.now + STOP_MICROS_MAX;
                     self.queue.push(
-                        self.now + LOOK_MICROS,
+                        self.now + POLL_MICROS,
                         Event::PlannedStop(PlannedStopEvent::Poll { node, start, until }),
                     );
                 }
@@ -86,7 +86,7 @@ impl World {
         let process = self.machines[node].process.as_ref().expect("the process is current");
         if !(process.node.is_idle() && process.writing.is_none()) && self.now < until && !self.quiet {
             let event = PlannedStopEvent::Poll { node, start, until };
-            return self.queue.push(self.now + LOOK_MICROS, Event::PlannedStop(event));
+            return self.queue.push(self.now + POLL_MICROS, Event::PlannedStop(event));
         }
         self.stop(node, false, "is stopped");
         let after = if self.quiet { 0 } else { self.operator.rng.u64(1_000..3_000_000) };

@@ -37,7 +37,7 @@ impl World {
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
         let build = if goes_back { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
         if self.machines[node].build != build {
-            *(if goes_back { &mut self.counts.went_back } else { &mut self.counts.upgraded }) += 1;
+            *(if goes_back { &mut self.counts.downgraded } else { &mut self.counts.upgraded }) += 1;
             self.begin_build(node, build, down_micros);
         }
         self.schedule_build();

@@ -28,7 +28,7 @@ use super::{MemberEvent, World};
 use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 
 /// How often a node looks at its connections, in microseconds.
-const LOOK_MICROS: u64 = 250_000;
+const POLL_MICROS: u64 = 250_000;
 /// A connection without a sign of life is given up after so many looks, as the shell does after three seconds.
 const MISSED_POLLS_MAX: u32 = 12;
 /// A peer hears of the end of a process within so many microseconds.
@@ -131,7 +131,7 @@ impl World {
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             self.poll_connection(node, other);
         }
-        self.push_member_event(LOOK_MICROS, MemberEvent::Connections { node, start });
+        self.push_member_event(POLL_MICROS, MemberEvent::Connections { node, start });
     }
 
     fn poll_connection(&mut self, node: usize, other: usize) {
@@ -140,7 +140,7 @@ impl World {
         let is_let_in = self.machines[other].process.is_some() && self.are_builds_compatible(node, other);
         // A starved node stands still at nearly every look, but runs in between.
         let answers = is_let_in
-            && self.machines[other].frozen_until(self.now) < self.now + LOOK_MICROS
+            && self.machines[other].frozen_until(self.now) < self.now + POLL_MICROS
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
         let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];

@@ -26,7 +26,7 @@ use crate::{
 /// How often the operator looks whether an operation is due, in microseconds.
 const OPERATIONS_MICROS: u64 = 2_000_000;
 /// How often the state of the cluster is examined, in microseconds.
-const LOOK_MICROS: u64 = 100_000;
+const POLL_MICROS: u64 = 100_000;
 
 impl World {
     /// Waits until members no longer change, and judges what is there then.
@@ -52,7 +52,7 @@ impl World {
                 self.remove_dead_nodes();
                 operations_at = self.now + OPERATIONS_MICROS;
             }
-            self.run_until((self.now + LOOK_MICROS).min(limit));
+            self.run_until((self.now + POLL_MICROS).min(limit));
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) struct Joiner {
     /// The founder whose host it shares.
     host: Option<NodeId>,
     /// How often it has asked.
-    asked: usize,
+    attempts: usize,
     /// The machine that it has become.
     node: Option<usize>,
     /// An operator had the node removed before the machine had heard of its id, and it ended.
@@ -60,7 +60,7 @@ impl Joiner {
     pub(super) fn new(plan: &Plan, number: u64, rng: &mut Rng) -> Self {
         let is_hosted = number < plan.members.hosted && plan.members.newest() >= Level::HOSTS;
         let host = is_hosted.then(|| NodeId(1 + (plan.seed % plan.nodes + number / 2) % plan.nodes));
-        Self { incarnation: Incarnation(rng.u128(..)), claims: None, host, asked: 0, node: None, was_removed: false }
+        Self { incarnation: Incarnation(rng.u128(..)), claims: None, host, attempts: 0, node: None, was_removed: false }
     }
 }
 
@@ -110,10 +110,10 @@ impl World {
             return self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
         }
 
-        here.asked += 1;
+        here.attempts += 1;
         // It does not know its id yet, and stands where the last machine would.
         let place = self.plan.nodes as usize + joiner;
-        let contact = here.asked % self.plan.nodes as usize;
+        let contact = here.attempts % self.plan.nodes as usize;
         let newcomer = command::JoiningNode {
             incarnation: here.incarnation,
             peer_address: here.claims.clone().unwrap_or_else(|| format!("joins-{joiner}:7201")),

@@ -39,7 +39,7 @@ pub(crate) struct AdminOperation {
     command: ClusterCommand,
     /// The machine that asks to join by it.
     joiner: Option<usize>,
-    is_passed_on: bool,
+    is_forwarded: bool,
 }
 
 /// The kinds of operation that are drawn.
@@ -64,7 +64,7 @@ pub(crate) enum OperatorEvent {
 
 impl AdminOperation {
     pub(super) fn new(command: ClusterCommand) -> Self {
-        Self { command, joiner: None, is_passed_on: false }
+        Self { command, joiner: None, is_forwarded: false }
     }
 
     pub(super) fn by_joiner(self, joiner: usize) -> Self {
@@ -260,11 +260,11 @@ impl World {
                 // As a server does: a refusal of the second attempt would hide that the first may have split the shard.
                 let may_be_split =
                     matches!(operation.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
-                if let Some(leader) = leader.filter(|_| !operation.is_passed_on && !may_be_split)
+                if let Some(leader) = leader.filter(|_| !operation.is_forwarded && !may_be_split)
                     && let Delivery::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
                 {
-                    let passed_on = AdminOperation { is_passed_on: true, ..operation };
-                    return self.push_operation(at - self.now, leader, passed_on);
+                    let forwarded = AdminOperation { is_forwarded: true, ..operation };
+                    return self.push_operation(at - self.now, leader, forwarded);
                 }
 
                 if let Some(joiner) = operation.joiner {

@@ -63,14 +63,14 @@ fn no_node_goes_back_in_a_plan_without_older_builds() {
     let plan = plan(Members { older: 0, upgrades: 600.0, back_percent: 100, ..Members::default() });
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(2_000_000);
-    assert_eq!(world.counts.went_back, 0);
+    assert_eq!(world.counts.downgraded, 0);
 }
 
 #[test]
 fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
     let counts = counts(Members { older: 3, upgrades: 40.0, back_percent: 40, ..Members::default() });
     assert!(counts.upgraded >= 3, "{counts:?}");
-    assert!(counts.went_back > 0, "{counts:?}");
+    assert!(counts.downgraded > 0, "{counts:?}");
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub(crate) struct UserChanges {
     added: Vec<String>,
     /// Users whose revocation was acknowledged.
     revoked: BTreeSet<String>,
-    pub(crate) judge: PermissionChecker,
+    pub(crate) checker: PermissionChecker,
 }
 
 impl UserChanges {
@@ -50,13 +50,13 @@ impl UserChanges {
             last: 0,
             added: Vec::new(),
             revoked: BTreeSet::new(),
-            judge: PermissionChecker::default(),
+            checker: PermissionChecker::default(),
         }
     }
 
     /// The cluster goes on from the disks of these nodes. Changes that none of them has may be lost.
     pub(crate) fn recovered(&mut self, left: &[usize]) {
-        self.judge.recovered(left);
+        self.checker.recovered(left);
         self.revoked.clear();
         self.is_on = false;
     }
@@ -125,7 +125,7 @@ impl World {
     /// Judges the table of a node that has started, or has got another one.
     pub(crate) fn check_users(&mut self, node: usize) {
         let Some(process) = &self.machines[node].process else { return };
-        if let Err(what) = self.membership.users.judge.decides_by(node, process.node.users()) {
+        if let Err(what) = self.membership.users.checker.decides_by(node, process.node.users()) {
             self.fail(NAME, what);
         }
     }
@@ -140,11 +140,11 @@ impl World {
 
     /// Stores a table, as the shell does.
     pub(crate) fn store_users(&mut self, node: usize, start: u64, users: Arc<Users>) {
-        if !self.is_current(node, start) || users.version() <= self.membership.users.judge.version_of(node) {
+        if !self.is_current(node, start) || users.version() <= self.membership.users.checker.version_of(node) {
             return;
         }
         match store_users(&mut self.machines[node].disk.files(), &users) {
-            Ok(()) => self.membership.users.judge.confirmed(node, users.version()),
+            Ok(()) => self.membership.users.checker.confirmed(node, users.version()),
             Err(error) if error.kind == DiskErrorKind::Full => {
                 self.push_member_event(DISK_FULL_RETRY_MICROS, MemberEvent::StoreUsers { node, start, users });
             }
@@ -154,7 +154,7 @@ impl World {
 
     /// Describes a running member that has not confirmed the newest table, or whose meta shard lacks it.
     pub(super) fn member_missing_users(&self) -> Option<String> {
-        let judge = &self.membership.users.judge;
+        let judge = &self.membership.users.checker;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
             let store = self.machines[node].process.as_ref().filter(|_| !self.is_rolled_back(node))?.node.user_store();

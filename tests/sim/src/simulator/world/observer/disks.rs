@@ -15,18 +15,18 @@ impl World {
     /// Reports the records of a batch that the log is given, except those of groups with a single replica, and those with
     /// which a single voter begins its term. They count once they are synced.
     pub(crate) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
-        let mut untold = std::mem::take(&mut self.observer.untold[node]);
-        untold.clear();
+        let mut unreported = std::mem::take(&mut self.observer.unreported[node]);
+        unreported.clear();
         for record in &batch.records {
             if self.observer.has_single_replica(record.shard())
                 || self.observer.elects_itself(node, record.shard(), batch)
             {
-                untold.push(record.shard());
+                unreported.push(record.shard());
             } else {
                 self.observe_record(node, record, facts);
             }
         }
-        self.observer.untold[node] = untold;
+        self.observer.unreported[node] = unreported;
     }
 
     /// Reports that the node has synced a batch, and first those of its records that were not reported before.
@@ -36,8 +36,8 @@ impl World {
         }
 
         let mut facts = std::mem::take(&mut self.facts);
-        let untold = std::mem::take(&mut self.observer.untold[node]);
-        for record in batch.records.iter().filter(|record| untold.contains(&record.shard())) {
+        let unreported = std::mem::take(&mut self.observer.unreported[node]);
+        for record in batch.records.iter().filter(|record| unreported.contains(&record.shard())) {
             self.observe_record(node, record, &mut facts);
         }
 
@@ -67,7 +67,7 @@ impl World {
 
         let mut facts = std::mem::take(&mut self.facts);
         let start = self.machines[node].start;
-        let mut untold = std::mem::take(&mut self.observer.untold[node]);
+        let mut unreported = std::mem::take(&mut self.observer.unreported[node]);
         let mut is_back = Vec::new();
         for shard in (0..self.observer.shards as u64).map(ShardId) {
             let place = self.observer.place(node, shard);
@@ -75,7 +75,7 @@ impl World {
             if place != ReplicaLocation::default() && found != Some(place.replica) {
                 *self.observer.known(node, shard) = ObservedReplica::default();
                 // The records were those of the replica that is lost. All of an earlier one have been told.
-                untold.retain(|other| *other != shard);
+                unreported.retain(|other| *other != shard);
                 is_back.push(shard);
                 let is_removed = recovered.tombstones.contains_key(&place.replica);
                 facts.push(if is_removed { Fact::Removed { place } } else { Fact::NotFound { place } });
@@ -87,7 +87,7 @@ impl World {
             let place = place_of(node, *shard, found.replica);
             // In a group that has grown, entries beyond those told are old ones, whose overwriting the crash has undone.
             let has_grown = self.observer.groups.newest(*shard).is_some_and(|group| group.nodes.len() > 1);
-            if untold.contains(shard) || (self.plan.nodes == 1 && !has_grown && !is_back.contains(shard)) {
+            if unreported.contains(shard) || (self.plan.nodes == 1 && !has_grown && !is_back.contains(shard)) {
                 // A write that the crash cut short may be complete on the disk, though its records were never reported.
                 if self.observer.logged(node, *shard).0 != found.replica {
                     let replica = found.replica;

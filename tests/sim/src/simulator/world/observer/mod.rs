@@ -65,12 +65,12 @@ pub struct Observer {
     /// last. Records of a removed replica may wait for the disk while the next one is there already.
     logged: Vec<(ReplicaId, ReplicaId)>,
     /// For each node: the shards whose records in the batch that is being written were not reported.
-    untold: Vec<Vec<ShardId>>,
+    unreported: Vec<Vec<ShardId>>,
     shards: usize,
     /// The last entry of each shard that was reported as committed.
     committed: Vec<LogIndex>,
     /// The replica whose whole state was compared last.
-    looked_at: usize,
+    last_compared: usize,
     /// The level that a recovery has given the cluster, if there was one.
     recovered_level: Level,
     /// All committed entries, if they are kept.
@@ -109,7 +109,7 @@ impl Observer {
             moments: CutOrderChecker::default(),
             repair_rate: RepairRate::default(),
             changes: BTreeMap::new(),
-            untold: vec![Vec::new(); machines],
+            unreported: vec![Vec::new(); machines],
             committed: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),
             checkers,
             final_reads_from: u64::MAX,
@@ -118,7 +118,7 @@ impl Observer {
             replicas: vec![ObservedReplica::default(); machines * shards],
             logged: vec![(ReplicaId(0), ReplicaId(0)); machines * shards],
             shards,
-            looked_at: 0,
+            last_compared: 0,
             recovered_level: Level::FIRST,
             kept: None,
         }
@@ -290,7 +290,7 @@ impl Observer {
         self.moments = CutOrderChecker::default();
         self.replicas.fill(ObservedReplica::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
-        self.untold.iter_mut().for_each(Vec::clear);
+        self.unreported.iter_mut().for_each(Vec::clear);
         self.committed = (0..self.shards as u64).map(ShardId).map(last).collect();
         self.checkers.judge_after_loss(model);
     }

@@ -138,18 +138,24 @@ impl World {
                 let entry = entry.as_ref().map(record::seen);
                 facts.push(Fact::AnsweredRead { place, key: Name::of(key.as_bytes()), entry, at: *revision });
                 if *consistency != Consistency::Linearizable {
-                    let asked_micros_max = match consistency {
+                    let requested_age_micros_max = match consistency {
                         Consistency::Bounded { age_micros_max } => Some(*age_micros_max),
                         _ => None,
                     };
-                    let told_micros = *age_micros;
+                    let reported_age_micros = *age_micros;
                     let at = *revision;
                     // An age of 0 claims a linearizable answer, which is current as of the call.
                     let current_at_micros = match *age_micros {
                         Some(0) => Some(*arrived_at),
                         age_micros => age_micros.map(|age| self.machines[node].micros_before_turn(age)),
                     };
-                    facts.push(Fact::AnsweredStaleRead { place, at, asked_micros_max, told_micros, current_at_micros });
+                    facts.push(Fact::AnsweredStaleRead {
+                        place,
+                        at,
+                        requested_age_micros_max,
+                        reported_age_micros,
+                        current_at_micros,
+                    });
                 }
             }
             (Answer::Written { revision, .. }, Operation::Write { .. }) => {
@@ -280,7 +286,7 @@ impl World {
             let shard = status.shard;
             // Clients and other replicas may each have so many requests waiting, and the node adds its own commands.
             // Four of those pass its limit, each once: a generation, a mark, an expiry, and the time of that expiry.
-            let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::OWN_COMMANDS_MAX + 4;
+            let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::INTERNAL_COMMANDS_MAX + 4;
             if status.waiting > waiting_max {
                 let what = format!("{} requests wait for shard {shard} on node {}", status.waiting, node + 1);
                 self.fail("queues stay within their bounds", what);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How often the whole state of one replica is compared, each time another's, in simulated microseconds.
-const LOOK_MICROS: u64 = 1_000_000;
+const COMPARE_INTERVAL_MICROS: u64 = 1_000_000;
 
 impl World {
     /// Reports an event of the checkpoint thread. A state has one digest, whichever node computes it.
@@ -116,17 +116,17 @@ impl World {
 
     /// Schedules the next comparison of a replica's whole state.
     pub(crate) fn schedule_state_comparison(&mut self) {
-        self.queue.push(self.now + LOOK_MICROS, Event::CompareState);
+        self.queue.push(self.now + COMPARE_INTERVAL_MICROS, Event::CompareState);
     }
 
     /// Reports the digest of one replica's whole state, each time of another replica. Also judges one node's files.
     pub(crate) fn compare_next_state(&mut self) {
-        self.check_file_formats((self.now / LOOK_MICROS) as usize % self.machines.len());
+        self.check_file_formats((self.now / COMPARE_INTERVAL_MICROS) as usize % self.machines.len());
 
         let shards = self.shards();
-        self.observer.looked_at = (self.observer.looked_at + 1) % (self.machines.len() * shards.len());
-        let node = self.observer.looked_at / shards.len();
-        let shard = shards[self.observer.looked_at % shards.len()];
+        self.observer.last_compared = (self.observer.last_compared + 1) % (self.machines.len() * shards.len());
+        let node = self.observer.last_compared / shards.len();
+        let shard = shards[self.observer.last_compared % shards.len()];
         // A read that is about to fail must fail for the node, not for the observer.
         if !self.machines[node].store.is_about_to_fail()
             && let Some((index, digest)) = self.machines[node].state_digest(shard)

@@ -39,7 +39,7 @@ const SET: &str = "r7/set-1";
 /// of the records (256) and the footer.
 ///
 /// A compressed block counts with the size of its records, as far as [`logical_bytes`] admits that.
-const TIMES: u64 = 4;
+const MEMORY_FACTOR: u64 = 4;
 
 /// The files of an input, with matching names.
 fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
@@ -97,9 +97,9 @@ fn load(files: Vec<(String, Vec<u8>)>) -> String {
     for (name, file) in files {
         disk.0.borrow_mut().insert(format!("{SET}/{name}"), file);
     }
-    let footers = bounded(TIMES, bytes, || newest_footers(&mut disk.clone())).unwrap();
+    let footers = bounded(MEMORY_FACTOR, bytes, || newest_footers(&mut disk.clone())).unwrap();
     let found = footers.len();
-    let loaded = bounded(TIMES, bytes, || load_from(&disk));
+    let loaded = bounded(MEMORY_FACTOR, bytes, || load_from(&disk));
     match &loaded[..] {
         [CheckpointEvent::Loaded { footer, sessions, resident, .. }] => {
             check_corruption_detected(&disk, footer);
@@ -131,7 +131,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
     let staging: StagingId = manifest.staging();
     let disk = Files::default();
     let mut worker = worker(&disk);
-    let mut events = bounded(TIMES, bytes, || {
+    let mut events = bounded(MEMORY_FACTOR, bytes, || {
         worker.submit(CheckpointJob::Stage { replica, manifest });
         run(&mut worker)
     });
@@ -153,7 +153,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         events.append(&mut run(&mut worker));
     }
 
-    events.append(&mut bounded(TIMES, bytes, || {
+    events.append(&mut bounded(MEMORY_FACTOR, bytes, || {
         worker.submit(CheckpointJob::Verify { replica, staging, bytes_max: u64::MAX });
         run(&mut worker)
     }));

@@ -25,7 +25,7 @@ use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    REPLICA, SHARD, TIMES,
+    MEMORY_FACTOR, REPLICA, SHARD,
     disk::run,
     seeds::{BLOCK_BYTES, header, record_key},
 };
@@ -93,7 +93,7 @@ impl Chain {
         store.store_index(REPLICA, self.hashes[file], &[index, &checksum.to_le_bytes()[..]].concat());
 
         let record_bytes: usize = self.records.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let read = bounded(TIMES, index.len() + record_bytes, || {
+        let read = bounded(MEMORY_FACTOR, index.len() + record_bytes, || {
             let mut worker = Worker::new(Box::new(disk.files()), Box::new(store.clone()));
             let shard = SHARD;
             let replica = REPLICA;

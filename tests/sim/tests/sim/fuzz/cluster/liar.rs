@@ -10,7 +10,7 @@ use kv_core::{
     io::{Consistency, Input},
     log::record::{EntryKind, LogEntry},
     message::{
-        MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, Ping, Pong, RaftMessage, RaftMessageKind, SlowReason,
+        MarkDigest, MarkReport, PeerMessage, Ping, Pong, REPORTED_MARKS_MAX, RaftMessage, RaftMessageKind, SlowReason,
         SnapshotMark,
     },
     types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, Time, UserId},
@@ -247,7 +247,7 @@ impl Cluster {
             MarkDigest { index, digest: own.unwrap_or(Digest(u128::from(script.byte() & 3))) }
         };
 
-        let mut checkpoints: Vec<_> = (0..script.below(MARKS_TOLD_MAX + 2)).map(|_| mark(script)).collect();
+        let mut checkpoints: Vec<_> = (0..script.below(REPORTED_MARKS_MAX + 2)).map(|_| mark(script)).collect();
         if script.byte() < 230 {
             checkpoints.sort_by_key(|mark| mark.index);
             checkpoints.dedup_by_key(|mark| mark.index);
@@ -312,7 +312,7 @@ impl Cluster {
                 [script.below(3)]
             .clone(),
             priority: script.number(0) as i64,
-            follows_long_append: false,
+            follows_large_append: false,
         }
     }
 }

@@ -68,7 +68,7 @@ const HONEST: [NodeId; 2] = [NodeId(1), NodeId(2)];
 /// The most memory that a run may use for the three nodes and all messages in flight. Honest nodes use about 300 KiB.
 const HELD_BYTES_MAX: u64 = 1024 * 1024;
 /// Replicas that have accepted higher terms may be so far apart that they refuse each other's messages.
-const TERM_FIT_MAX: u64 = 1 << 31;
+const HEALABLE_TERM_MAX: u64 = 1 << 31;
 /// After the liar has fallen silent, a shard in service must accept a write and return it within so many ticks.
 const HEAL_TICKS: usize = 200;
 
@@ -83,7 +83,7 @@ fn heal(cluster: &mut Cluster) -> u64 {
     }
     let is_fit = |node: &NodeId, shard| {
         let status = cluster.driver.nodes[node].shard_status(shard);
-        status.is_some_and(|status| !status.quarantined && status.term.0 < TERM_FIT_MAX)
+        status.is_some_and(|status| !status.quarantined && status.term.0 < HEALABLE_TERM_MAX)
     };
     let fit: Vec<ShardId> = (1..cluster.map().shards.len() as u64)
         .map(ShardId)

@@ -12,7 +12,8 @@ use kv_core::{
     io::{Input, Notice, Output},
     log::record::EntryKind,
     message::{
-        ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, PeerMessage, RaftMessage, RaftMessageKind,
+        ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage, REPORTED_MARKS_MAX, RaftMessage,
+        RaftMessageKind,
     },
     node::Node,
     shard_map::{ShardMap, ShardRow},
@@ -174,7 +175,7 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
         }
         (PeerMessage::Marks { report, .. }, Some(_)) => {
             let rises = report.checkpoints.is_sorted_by(|one, next| one.index < next.index);
-            !rises || report.checkpoints.len() > MARKS_TOLD_MAX
+            !rises || report.checkpoints.len() > REPORTED_MARKS_MAX
         }
         (PeerMessage::SnapshotOffer { manifest, message, .. }, Some(row)) => {
             let mark = message.as_ref().and_then(|message| message.snapshot.as_ref());

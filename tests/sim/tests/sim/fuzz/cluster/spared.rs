@@ -32,7 +32,7 @@ pub(super) enum SpareReason {
 pub(super) struct SparedShard {
     pub(super) shard: ShardId,
     pub(super) why: SpareReason,
-    stood: Vec<(Term, Option<NodeId>)>,
+    initial_leadership: Vec<(Term, Option<NodeId>)>,
 }
 
 impl SparedShard {
@@ -53,7 +53,7 @@ impl SparedShard {
         let mut cluster = Cluster::start(if is_foreign { &IN_PAIRS } else { &EVERYWHERE });
         let spared = spared.map(|(shard, why)| {
             cluster.driver.hooks.clients.judge(shard);
-            Self { shard, why, stood: Self::leadership(shard, &cluster) }
+            Self { shard, why, initial_leadership: Self::leadership(shard, &cluster) }
         });
         (cluster, spared)
     }
@@ -102,7 +102,7 @@ impl SparedShard {
     pub(super) fn check(&self, cluster: &mut Cluster) {
         let shard = self.shard;
         let stands = Self::leadership(shard, cluster);
-        assert_eq!(stands, self.stood, "shard {shard}, of which nobody lied, has another leader");
+        assert_eq!(stands, self.initial_leadership, "shard {shard}, of which nobody lied, has another leader");
         let out = cluster.driver.hooks.quarantined.keys().find(|(_, other)| *other == shard);
         assert_eq!(out, None, "a replica of which nobody lied is out of service");
 

@@ -168,8 +168,8 @@ impl Hooks for Wiretap {
                 let staging = manifest.staging();
                 self.staged.retain(|(other, _), _| *other != replica);
                 self.staged.insert((replica, staging), (manifest.index, manifest.term));
-                let lacking = (0..manifest.files.len() as u32).map(|file| (file, 0)).collect();
-                CheckpointEvent::Staged { replica, staging, lacking }
+                let missing = (0..manifest.files.len() as u32).map(|file| (file, 0)).collect();
+                CheckpointEvent::Staged { replica, staging, missing }
             }
             CheckpointJob::WritePiece { replica, staging, file, offset, bytes } => {
                 let next_offset = offset.saturating_add(bytes.len() as u64);

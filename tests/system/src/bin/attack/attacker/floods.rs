@@ -24,7 +24,7 @@ use crate::kinds::{Attack, Port};
 /// Number of bytes that are written at a time.
 const PIECE_BYTES: usize = 16 * 1024;
 /// Number of frames in a piece, if each needs a stream number of its own.
-const STREAMS_A_TURN: u32 = 256;
+const STREAMS_PER_PIECE: u32 = 256;
 /// The window of floods, which never limits the server.
 const WINDOW_BYTES: u32 = 1 << 30;
 
@@ -96,7 +96,7 @@ fn on_new_streams(mut each: impl FnMut(u32, &mut Vec<u8>) + 'static) -> PieceGen
     let mut stream = 1;
     Box::new(move || {
         let mut piece = Vec::new();
-        for _ in 0..STREAMS_A_TURN {
+        for _ in 0..STREAMS_PER_PIECE {
             if piece.len() > PIECE_BYTES || stream > 0x7fff_fff0 {
                 break;
             }

@@ -90,7 +90,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     nice(19).map_err(|error| error.to_string())?;
     raise_file_limit();
 
-    let crowd = Rc::new(AttackState {
+    let state = Rc::new(AttackState {
         target,
         tally: Cell::default(),
         open: Cell::new(0),
@@ -98,16 +98,16 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
         port: kind.port,
     });
     let tasks = LocalSet::new();
-    for number in 0..kind.crowd {
-        let crowd = Rc::clone(&crowd);
+    for number in 0..kind.connections {
+        let state = Rc::clone(&state);
         let random = fastrand::Rng::with_seed(options.seed ^ (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        tasks.spawn_local(run_attacker(crowd, kind.attack, number, random));
+        tasks.spawn_local(run_attacker(state, kind.attack, number, random));
     }
 
     tasks
         .run_until(async {
             let all = async {
-                while crowd.open.get() < kind.crowd as u64 {
+                while state.open.get() < kind.connections as u64 {
                     sleep(Duration::from_millis(20)).await;
                 }
             };
@@ -119,7 +119,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
         })
         .await?;
 
-    println!("{}", serde_json::to_string(&crowd.tally.get()).map_err(|error| error.to_string())?);
+    println!("{}", serde_json::to_string(&state.tally.get()).map_err(|error| error.to_string())?);
     Ok(())
 }
 
@@ -135,21 +135,21 @@ fn raise_file_limit() {
 }
 
 /// One attacker: connection after connection.
-async fn run_attacker(crowd: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
+async fn run_attacker(state: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
     loop {
-        match crowd.connect().await {
-            Err(_) => crowd.count(|tally| tally.refused += 1),
+        match state.connect().await {
+            Err(_) => state.count(|tally| tally.refused += 1),
             Ok(stream) => {
-                crowd.open.set(crowd.open.get() + 1);
-                let open = crowd.open.get();
-                crowd.count(|tally| {
+                state.open.set(state.open.get() + 1);
+                let open = state.open.get();
+                state.count(|tally| {
                     tally.opened += 1;
                     tally.open_max = tally.open_max.max(open);
                 });
                 // The server ended the connection in any case: attackers end only with their process.
-                let _ended = attack_on(&crowd, attack, stream, number, &mut random).await;
-                crowd.open.set(crowd.open.get() - 1);
-                crowd.count(|tally| tally.ended += 1);
+                let _ended = attack_on(&state, attack, stream, number, &mut random).await;
+                state.open.set(state.open.get() - 1);
+                state.count(|tally| tally.ended += 1);
             }
         }
         sleep(RECONNECT_DELAY).await;
@@ -157,33 +157,33 @@ async fn run_attacker(crowd: Rc<AttackState>, attack: Attack, number: usize, mut
 }
 
 async fn attack_on(
-    crowd: &AttackState,
+    state: &AttackState,
     attack: Attack,
     stream: TcpStream,
     number: usize,
     random: &mut fastrand::Rng,
 ) -> io::Result<()> {
-    match (attack, crowd.port) {
+    match (attack, state.port) {
         (Attack::Idle, Port::Http) => holds::silent(stream).await,
         (Attack::Idle, _) if number.is_multiple_of(2) => holds::silent(stream).await,
-        (Attack::Idle, _) => holds::hold_after_handshake(crowd, stream, &[]).await,
-        (Attack::HalfOpen, _) => holds::half_open(crowd, stream).await,
-        (Attack::Slow, Port::Http) => holds::byte_by_byte(crowd, stream, &http::slow_request()).await,
-        (Attack::Slow, _) => holds::byte_by_byte(crowd, stream, &calls::slow_call(crowd.port)).await,
-        (Attack::Streams, _) => holds::hold_after_handshake(crowd, stream, &calls::open_streams(crowd.port)).await,
-        (Attack::Unfinished, _) => calls::unfinished(crowd, stream).await,
-        (Attack::BigMessages, _) => calls::big_messages(crowd, stream, number).await,
-        (Attack::NeverReads, _) => calls::never_reads(crowd, stream).await,
-        (Attack::BigHeaders, Port::Http) => floods::flood(crowd, stream, http::HEADERS_BEGIN, &http::headers()).await,
-        (Attack::Scrapes, _) => http::scrapes(crowd, stream).await,
+        (Attack::Idle, _) => holds::hold_after_handshake(state, stream, &[]).await,
+        (Attack::HalfOpen, _) => holds::half_open(state, stream).await,
+        (Attack::Slow, Port::Http) => holds::byte_by_byte(state, stream, &http::slow_request()).await,
+        (Attack::Slow, _) => holds::byte_by_byte(state, stream, &calls::slow_call(state.port)).await,
+        (Attack::Streams, _) => holds::hold_after_handshake(state, stream, &calls::open_streams(state.port)).await,
+        (Attack::Unfinished, _) => calls::unfinished(state, stream).await,
+        (Attack::BigMessages, _) => calls::big_messages(state, stream, number).await,
+        (Attack::NeverReads, _) => calls::never_reads(state, stream).await,
+        (Attack::BigHeaders, Port::Http) => floods::flood(state, stream, http::HEADERS_BEGIN, &http::headers()).await,
+        (Attack::Scrapes, _) => http::scrapes(state, stream).await,
         (Attack::Garbage, port) => {
             let noise: Vec<u8> = (0..65_536).map(|_| random.u8(..)).collect();
             let begin = if number.is_multiple_of(2) || port == Port::Http { &[][..] } else { frames::PREFACE };
-            floods::flood(crowd, stream, begin, &noise).await
+            floods::flood(state, stream, begin, &noise).await
         }
         (flood, _) => {
-            let (begin, again) = floods::of(flood, crowd.port);
-            floods::endless(crowd, stream, begin, again).await
+            let (begin, again) = floods::of(flood, state.port);
+            floods::endless(state, stream, begin, again).await
         }
     }
 }

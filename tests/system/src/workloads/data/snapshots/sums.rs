@@ -14,7 +14,7 @@ const BANKS: [(&str, &str); 2] = [("{tagged}/", "with a tag"), ("spread/", "with
 /// Number of accounts of each bank.
 const ACCOUNTS: usize = 5_000;
 /// Number of accounts that one transaction opens.
-const OPENED_TOGETHER: usize = 100;
+const ACCOUNTS_PER_TRANSACTION: usize = 100;
 /// Number of tasks that transfer within each bank.
 const MOVERS: usize = 2;
 /// Number of pauses between two audits of a bank.
@@ -28,7 +28,7 @@ fn account(task: &Task, bank: &str, account: usize) -> String {
 pub(crate) async fn open(task: &mut Task) -> std::result::Result<(), String> {
     for (bank, _) in BANKS {
         let accounts: Vec<_> = (0..ACCOUNTS).map(|at| account(task, bank, at)).collect();
-        for accounts in accounts.chunks(OPENED_TOGETHER) {
+        for accounts in accounts.chunks(ACCOUNTS_PER_TRANSACTION) {
             open_accounts(task, accounts).await?;
         }
     }

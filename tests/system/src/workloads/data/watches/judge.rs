@@ -101,7 +101,7 @@ pub(super) fn judge(record: &Record) -> Finding {
             record,
             acknowledged: &acknowledged,
             last: BTreeMap::new(),
-            told: BTreeSet::new(),
+            received: BTreeSet::new(),
             listed: watched.initial.then(BTreeSet::new),
         };
         let mut resumed = 0;
@@ -156,7 +156,7 @@ struct View<'a> {
     acknowledged: &'a AcknowledgedPuts<'a>,
     last: BTreeMap<&'a str, &'a Version>,
     /// The keys and numbers of all events.
-    told: BTreeSet<(&'a str, i64)>,
+    received: BTreeSet<(&'a str, i64)>,
     /// During a listing: the keys that events have named since it began.
     listed: Option<BTreeSet<&'a str>>,
 }
@@ -183,7 +183,7 @@ impl<'a> View<'a> {
     fn change(&mut self, version: &'a Version, is_listed: bool) -> Result<(), String> {
         let key = version.key.as_str();
         let is_excused = self.listed.as_mut().is_some_and(|listed| listed.insert(key));
-        let is_new = self.told.insert((key, version.number));
+        let is_new = self.received.insert((key, version.number));
         let last = self.last.insert(key, version);
         let after = last.map_or(0, |last| last.revision);
         was_put(self.record, version).map_err(|wrong| format!("it got {wrong}"))?;

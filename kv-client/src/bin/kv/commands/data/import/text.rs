@@ -11,7 +11,7 @@ pub(super) struct Text<R> {
     /// The bytes of the decoder's last read.
     piece: Vec<u8>,
     /// So many of them are passed.
-    passed: usize,
+    consumed: usize,
     /// The end is read only once, since a terminal would wait for a second Ctrl-D.
     has_ended: bool,
 }
@@ -32,26 +32,26 @@ impl<R: Read> Text<R> {
             [0xff, 0xfe, 0, 0] | [_, 0, 0, 0] | [0, 0, ..] => {
                 Err("it is UTF-32 or no text; save the file as UTF-8".to_owned())
             }
-            _ => Ok(Self { decoder: Decoder::new(first, input), piece: Vec::new(), passed: 0, has_ended: false }),
+            _ => Ok(Self { decoder: Decoder::new(first, input), piece: Vec::new(), consumed: 0, has_ended: false }),
         }
     }
 
     /// The next bytes; none at the end. It waits for the input only if all that has arrived is passed.
     pub(super) fn fill_buffer(&mut self) -> Result<&[u8], String> {
-        if self.passed == self.piece.len() && !self.has_ended {
+        if self.consumed == self.piece.len() && !self.has_ended {
             self.piece.clear();
-            self.passed = 0;
+            self.consumed = 0;
             self.decoder.read_arrived(&mut self.piece).map_err(unreadable)?;
             self.has_ended = self.piece.is_empty();
         }
-        Ok(&self.piece[self.passed..])
+        Ok(&self.piece[self.consumed..])
     }
 
     /// Passes so many of the bytes that have [arrived](Self::fill_buffer), and returns them.
     pub(super) fn consume(&mut self, length: usize) -> &[u8] {
-        let begin = self.passed;
-        self.passed += length;
-        &self.piece[begin..self.passed]
+        let begin = self.consumed;
+        self.consumed += length;
+        &self.piece[begin..self.consumed]
     }
 
     /// Checks bytes that it has given.

@@ -35,14 +35,14 @@ const TOKEN_VARIABLE: &str = "KV_LOCK_TOKEN";
 /// The time between SIGTERM and SIGKILL for a command that must end.
 const GRACE: Duration = Duration::from_secs(2);
 /// Time between two looks at processes that are to end.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The signals that `kv` passes on to the command.
-const PASSED: [Signal; 6] =
+const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
 
 /// Runs a command while a lock is held.
 #[derive(Debug, clap::Args)]
-#[command(after_help = ENDS)]
+#[command(after_help = EXIT_HELP)]
 #[group(skip)]
 pub(crate) struct LockCommand {
     #[command(flatten)]
@@ -52,7 +52,7 @@ pub(crate) struct LockCommand {
     command: Vec<OsString>,
 }
 
-const ENDS: &str = "\
+const EXIT_HELP: &str = "\
 The command finds the fencing token in KV_LOCK_TOKEN; each later holder of the lock gets a greater one.
 
 kv exits with the command's status. It exits with 4 if it did not get the lock, and the command did not run.
@@ -89,7 +89,7 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
 /// handler.
 pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut signals = stream::SelectAll::new();
-    for kind in PASSED.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
+    for kind in FORWARDED_SIGNALS.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
         let mut received = crate::signals::listen(SignalKind::from_raw(kind as i32))?;
         signals.push(stream::poll_fn(move |context| received.poll_recv(context).map(|_| Some(kind))));
     }
@@ -166,7 +166,7 @@ async fn supervise(
                 }
             }
             _ = children.recv() => {}
-            () = sleep(LOOK), if is_tidying => {}
+            () = sleep(POLL_INTERVAL), if is_tidying => {}
         }
     }
 }
@@ -188,7 +188,7 @@ pub(crate) async fn terminate(family: &mut ProcessTree) {
     family.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;
     while family.is_alive() && Instant::now() < until {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     family.send_to_all(Signal::SIGKILL);
 }

@@ -69,12 +69,12 @@ pub(crate) struct ProcessTree {
     command: u32,
     /// Its place among all commands, from 1.
     number: u64,
-    fate: Arc<OnceLock<Termination>>,
+    termination: Arc<OnceLock<Termination>>,
     /// Ids with the start time of their process, which tells it from a later one with the same id.
     members: BTreeMap<u32, String>,
     /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes, or if another
     /// command ran then.
-    strangers: Option<BTreeMap<u32, Process>>,
+    preexisting_children: Option<BTreeMap<u32, Process>>,
 }
 
 /// The end of a process.
@@ -110,27 +110,27 @@ impl ProcessTree {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
         let mut commands = Commands::lock();
         let is_alone = adopt_orphans() && commands.families == 0;
-        let strangers = is_alone.then(|| if commands.reap() { all() } else { BTreeMap::new() });
+        let preexisting_children = is_alone.then(|| if commands.reap() { all() } else { BTreeMap::new() });
 
         let number = commands.started + 1;
         let id = command.env(MARK_VARIABLE, mark(number)).spawn()?.id();
-        let fate = Arc::default();
-        commands.running.insert(id, Arc::clone(&fate));
+        let termination = Arc::default();
+        commands.running.insert(id, Arc::clone(&termination));
         commands.started = number;
         commands.families += 1;
-        Ok(Self { command: id, number, fate, members: BTreeMap::new(), strangers })
+        Ok(Self { command: id, number, termination, members: BTreeMap::new(), preexisting_children })
     }
 
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
     pub(crate) fn termination(&mut self) -> Option<Termination> {
         Commands::lock().reap();
-        self.fate.get().copied()
+        self.termination.get().copied()
     }
 
     /// Sends a signal to the command. Its descendants are noted first, because the signal may make them orphans.
     pub(super) fn send_to_command(&mut self, signal: Signal) {
         self.refresh_members();
-        if self.fate.get().is_none() {
+        if self.termination.get().is_none() {
             send(self.command, signal);
         }
     }
@@ -158,7 +158,9 @@ impl ProcessTree {
         loop {
             let known = self.members.len();
             for (id, process) in &all {
-                if (*id == self.command && self.fate.get().is_none()) || self.members.contains_key(&process.parent) {
+                if (*id == self.command && self.termination.get().is_none())
+                    || self.members.contains_key(&process.parent)
+                {
                     self.members.insert(*id, process.started.clone());
                 }
             }
@@ -171,7 +173,7 @@ impl ProcessTree {
     /// Whether a child of `kv` comes from this command. If no other command has run beside it, every new child does, even
     /// one that has cleared its environment.
     fn is_own(&self, id: u32, process: &Process) -> bool {
-        match &self.strangers {
+        match &self.preexisting_children {
             Some(strangers) if Commands::lock().started == self.number => {
                 strangers.get(&id).is_none_or(|old| old.started != process.started)
             }

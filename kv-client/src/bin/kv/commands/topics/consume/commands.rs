@@ -28,7 +28,7 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// All that the jobs share.
 struct Runner {
-    wanted: Consume,
+    args: Consume,
     pipe: Pipe,
     /// The first reason to end for which no message is at fault.
     exit: Mutex<Option<Exit>>,
@@ -36,15 +36,11 @@ struct Runner {
 }
 
 /// Returns the number of attempts that have failed. That is 0 after a signal.
-pub(super) async fn run(topic: &Topic, wanted: Consume) -> Result<u64, Exit> {
-    let consume = topic.consume(&wanted.group).visibility(wanted.visibility);
-    let runner = Arc::new(Runner {
-        wanted,
-        pipe: Pipe::of_output(),
-        exit: Mutex::default(),
-        has_exit: watch::Sender::new(false),
-    });
-    let wanted = &runner.wanted;
+pub(super) async fn run(topic: &Topic, args: Consume) -> Result<u64, Exit> {
+    let consume = topic.consume(&args.group).visibility(args.visibility);
+    let runner =
+        Arc::new(Runner { args, pipe: Pipe::of_output(), exit: Mutex::default(), has_exit: watch::Sender::new(false) });
+    let args = &runner.args;
 
     // The worker looks at these futures when a command has failed. Ctrl-C reaches the commands too, and `kv` must hear of
     // its own signal before it blames a message.
@@ -70,15 +66,15 @@ pub(super) async fn run(topic: &Topic, wanted: Consume) -> Result<u64, Exit> {
     let shared = Arc::clone(&runner);
     let mut work = consume
         .work(move |job| Arc::clone(&shared).work(job))
-        .concurrency(wanted.jobs as usize)
-        .limit(wanted.limit.unwrap_or(u64::MAX))
+        .concurrency(args.jobs as usize)
+        .limit(args.limit.unwrap_or(u64::MAX))
         .hold(Duration::MAX)
         .stop(stop)
-        .drain(wanted.drain)
+        .drain(args.drain)
         .cancel(cancel)
         .grace(GRACE)
         .on_trouble(|trouble| eprintln!("kv: {trouble}"));
-    if let Some(wait) = wanted.wait {
+    if let Some(wait) = args.wait {
         work = work.until_idle(wait);
     }
 
@@ -101,7 +97,7 @@ impl Runner {
             }
         };
         let nack = Nack::new(reason);
-        Err(self.wanted.retry_after.into_iter().fold(nack, Nack::retry_after).into())
+        Err(self.args.retry_after.into_iter().fold(nack, Nack::retry_after).into())
     }
 
     /// Runs the command, and returns the reason if it has not succeeded.
@@ -109,7 +105,7 @@ impl Runner {
         let failure = |error| Exit::Failure(format!("the command can't be watched: {error}"));
         let mut children = signal(SignalKind::child()).map_err(failure)?;
         let mut signals = signals()?;
-        let mut family = dispatch::start(&self.wanted.command, job)?;
+        let mut family = dispatch::start(&self.args.command, job)?;
         let status = async {
             loop {
                 // Waiting first lets `kv` hear of its own signal before the end of the command.
@@ -131,7 +127,7 @@ impl Runner {
                 _ => Ok(format!("the command ended with status {status}")),
             },
             () = job.cancelled() => Ok("the command was cancelled".to_owned()),
-            () = sleep(self.wanted.command_timeout) => Ok("the command was ended at its --command-timeout".to_owned()),
+            () = sleep(self.args.command_timeout) => Ok("the command was ended at its --command-timeout".to_owned()),
         };
 
         // No process of this attempt may work beside the next one.

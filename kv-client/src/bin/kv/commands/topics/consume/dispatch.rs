@@ -20,7 +20,7 @@ use crate::{
 /// The longest key that a command finds in its environment. With too long a variable no command starts.
 const KEY_BYTES_MAX: usize = 4 * 1024;
 /// The longest pause between two looks at a pipe.
-const LOOK_MAX: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Starts a command with a message on its standard input.
 pub(super) fn start(command: &[OsString], delivery: &Delivery) -> Result<ProcessTree, Exit> {
@@ -68,7 +68,7 @@ impl Pipe {
                 return Err(Exit::OutputClosed);
             }
             is_closed = timeout(pause, self.closed()).await.is_ok();
-            pause = (2 * pause).min(LOOK_MAX);
+            pause = (2 * pause).min(POLL_INTERVAL_MAX);
         }
         Ok(())
     }

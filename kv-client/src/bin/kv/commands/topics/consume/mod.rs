@@ -15,7 +15,7 @@ use crate::output::{Output, exit::Exit, shown};
 
 /// Takes messages for a group.
 #[derive(Debug, clap::Args)]
-#[command(after_help = ENDS)]
+#[command(after_help = EXIT_HELP)]
 pub(crate) struct Consume {
     /// The topic
     topic: String,
@@ -51,7 +51,7 @@ pub(crate) struct Consume {
     command: Vec<OsString>,
 }
 
-const ENDS: &str = "\
+const EXIT_HELP: &str = "\
 The command gets the message on standard input, and KV_MESSAGE_KEY, KV_MESSAGE_PARTITION, KV_MESSAGE_OFFSET and \
 KV_MESSAGE_ATTEMPTS. Its success acknowledges the message. Without a command, kv writes each message and \
 acknowledges it.
@@ -70,14 +70,14 @@ fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
 }
 
 /// Consumes until a signal, a refusal, a limit or the end of the reader. Without `--wait` it outlasts any outage.
-pub(crate) async fn run(client: Client, wanted: Consume, output: &Output) -> Result<(), Exit> {
-    let topic = client.topic(&wanted.topic);
-    add_group(&topic, &wanted).await?;
+pub(crate) async fn run(client: Client, args: Consume, output: &Output) -> Result<(), Exit> {
+    let topic = client.topic(&args.topic);
+    add_group(&topic, &args).await?;
 
-    let failed = if wanted.command.is_empty() {
-        printing::run(&topic, &wanted, output).await?
+    let failed = if args.command.is_empty() {
+        printing::run(&topic, &args, output).await?
     } else {
-        commands::run(&topic, wanted).await?
+        commands::run(&topic, args).await?
     };
     match failed {
         0 => Ok(()),
@@ -90,20 +90,20 @@ pub(crate) async fn run(client: Client, wanted: Consume, output: &Output) -> Res
 
 /// Says so if the group is new. After a typing error it would otherwise take all messages a second time, and a queue
 /// would keep each later message for it.
-async fn add_group(topic: &Topic, wanted: &Consume) -> Result<(), Exit> {
+async fn add_group(topic: &Topic, args: &Consume) -> Result<(), Exit> {
     let adding = async {
-        let is_new = topic.group(&wanted.group).add().await?;
+        let is_new = topic.group(&args.group).add().await?;
         if is_new { Ok(topic.describe().await?.options.groups) } else { Ok::<_, kv_client::Error>(Vec::new()) }
     };
     let mut others = match adding.await {
-        Err(error) if error.may_pass() && wanted.wait.is_none() => return Ok(()),
+        Err(error) if error.may_pass() && args.wait.is_none() => return Ok(()),
         groups => groups?,
     };
 
-    others.retain(|other| *other != wanted.group);
+    others.retain(|other| *other != args.group);
     if !others.is_empty() {
         let name = topic.name();
-        let group = shown(wanted.group.as_bytes());
+        let group = shown(args.group.as_bytes());
         eprintln!("kv: the group {group} is new; {name} had only {}", others.join(", "));
         eprintln!("    If that is a mistake, run `kv topic remove-group {name} --group {group}`.");
     }

@@ -23,17 +23,17 @@ const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the number of batches that were written and may come again.
-pub(super) async fn run(topic: &Topic, wanted: &Consume, output: &Output) -> Result<u64, Exit> {
-    let consume = topic.consume(&wanted.group).visibility(wanted.visibility).batch(wanted.batch as usize);
-    let is_endless = wanted.limit.is_none() && wanted.wait.is_none();
-    let mut claims = BatchSource { consume, is_endless, stream: None, wait: wanted.wait };
+pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Result<u64, Exit> {
+    let consume = topic.consume(&args.group).visibility(args.visibility).batch(args.batch as usize);
+    let is_endless = args.limit.is_none() && args.wait.is_none();
+    let mut claims = BatchSource { consume, is_endless, stream: None, wait: args.wait };
     let mut signals = signals()?;
-    let printer = Printer { group: topic.group(&wanted.group), wanted, pipe: Pipe::of_output(), output };
+    let printer = Printer { group: topic.group(&args.group), args, pipe: Pipe::of_output(), output };
 
-    let mut left = wanted.limit.unwrap_or(u64::MAX);
+    let mut left = args.limit.unwrap_or(u64::MAX);
     let mut failed = 0;
     while left > 0 {
-        let mut claiming = pin!(claims.next(left.min(wanted.batch) as usize));
+        let mut claiming = pin!(claims.next(left.min(args.batch) as usize));
         let claimed = tokio::select! {
             biased;
             _ = signals.next() => Err(Ok(0)),
@@ -88,7 +88,7 @@ impl BatchSource {
 }
 
 struct Printer<'a> {
-    wanted: &'a Consume,
+    args: &'a Consume,
     group: Group,
     pipe: Pipe,
     output: &'a Output,
@@ -137,9 +137,8 @@ impl Printer<'_> {
     /// Extends the visibility time until a delivery is lost.
     async fn keep_alive(&self, deliveries: &[Delivery]) -> Result<(), Exit> {
         loop {
-            sleep(self.wanted.visibility / 3).await;
-            match self.group.settle(deliveries.iter().map(Delivery::id), Verdict::Extend(self.wanted.visibility)).await
-            {
+            sleep(self.args.visibility / 3).await;
+            match self.group.settle(deliveries.iter().map(Delivery::id), Verdict::Extend(self.args.visibility)).await {
                 Ok(late) if late.is_empty() => {}
                 Ok(_) => return Ok(()),
                 Err(error) => tolerate_transient(error)?,
@@ -164,7 +163,7 @@ impl Printer<'_> {
                 }
             }
 
-            if self.wanted.wait.is_some() {
+            if self.args.wait.is_some() {
                 report(deliveries, Trouble::Unsettled);
                 return Ok(false);
             }

@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// So long after the last command on a partition, in microseconds, every delivery is due and its leader has noticed that.
-const OVERSLEPT_MICROS: u64 = 15_000_000;
+const MISSED_WAKEUP_MICROS: u64 = 15_000_000;
 
 /// All users of the topic.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ struct User {
     style: UsagePattern,
     role: Role,
     /// Whether it has no call under way, and none scheduled.
-    rests: bool,
+    is_idle: bool,
 }
 
 impl TopicUsers {
@@ -77,7 +77,7 @@ impl TopicUsers {
             let style = UsagePattern::draw(&mut styles, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
-            users.extend(roles.map(|role| User { partition: partition.clone(), groups, style, role, rests: true }));
+            users.extend(roles.map(|role| User { partition: partition.clone(), groups, style, role, is_idle: true }));
         }
         Self { rng, users, open: BTreeMap::new(), is_draining: false }
     }
@@ -96,7 +96,7 @@ impl TopicUsers {
 impl World {
     pub(super) fn wake_topic_users(&mut self) {
         for user in 0..self.data.topics.users.len() {
-            if std::mem::take(&mut self.data.topics.users[user].rests) {
+            if std::mem::take(&mut self.data.topics.users[user].is_idle) {
                 let after = self.data.topics.rng.u64(..1_000_000);
                 self.schedule_topic_user(user, after);
             }
@@ -114,11 +114,13 @@ impl World {
         let User { partition, groups, style, role, .. } = &mut users[user];
 
         // A few calls are enough to show that a cluster at level 3 refuses them.
-        let is_early =
-            will_have_timers && !has_timers && self.data.topic_judge.ledger(partition).is_some() && rng.u32(..10) == 0;
+        let is_early = will_have_timers
+            && !has_timers
+            && self.data.topic_checker.ledger(partition).is_some()
+            && rng.u32(..10) == 0;
         let draw = CallGenerator {
             rng,
-            ledger: self.data.topic_judge.ledger(partition),
+            ledger: self.data.topic_checker.ledger(partition),
             partition,
             groups: *groups,
             style: *style,
@@ -139,7 +141,7 @@ impl World {
     pub(super) fn use_topic(&mut self, user: usize) {
         let is_draining = self.data.topics.is_draining;
         if self.closing && !is_draining {
-            self.data.topics.users[user].rests = true;
+            self.data.topics.users[user].is_idle = true;
             return;
         }
         // A few calls are enough to show that a cluster with older builds refuses them.
@@ -151,7 +153,7 @@ impl World {
         self.data.last += 1;
         let (role, mut draw) = self.role_of(user);
         let Some(operation) = role.next(&mut draw) else {
-            self.data.topics.users[user].rests = true;
+            self.data.topics.users[user].is_idle = true;
             return;
         };
 
@@ -165,7 +167,7 @@ impl World {
             return self.open(client, operation, deadline, (None, Some(number)), None);
         };
 
-        transaction.topic.iter().for_each(|command| self.data.topic_judge.called(command, self.now));
+        transaction.topic.iter().for_each(|command| self.data.topic_checker.called(command, self.now));
         if !self.transact(client, *transaction) {
             self.data.topics.open.remove(&number);
             self.schedule_topic_user(user, 50_000);
@@ -184,7 +186,7 @@ impl World {
         let (role, mut draw) = self.role_of(user);
 
         let is_idle = |ledger: &&Ledger| {
-            ledger.last_micros + OVERSLEPT_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
+            ledger.last_micros + MISSED_WAKEUP_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
         };
         let idle = draw.ledger.filter(|_| draw.is_draining).filter(is_idle);
         let judged = match (result, idle.and_then(|ledger| role.unprocessed_offset(ledger))) {
@@ -201,20 +203,20 @@ impl World {
     }
 
     pub(super) fn check_topic_change(&mut self, change: &watch::Event) {
-        let judged = self.data.topic_judge.changed(change);
+        let judged = self.data.topic_checker.changed(change);
         self.fail_on_violation(judged);
     }
 
     pub(super) fn check_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
         *self.counts.operations.entry(("topic", kind_of(run))).or_default() += 1;
         self.count_topic_writes(&run.step, None);
-        let judged = self.data.topic_judge.ran(run, micros, rate_ppm, &mut self.data.expiry);
+        let judged = self.data.topic_checker.ran(run, micros, rate_ppm, &mut self.data.expiry);
         self.fail_on_violation(judged);
     }
 
     pub(super) fn check_topic_expiry(&mut self, partition: &Partition, step: &TopicStep, micros: u64, rate_ppm: u64) {
         self.count_topic_writes(step, Some("fired"));
-        let judged = self.data.topic_judge.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
+        let judged = self.data.topic_checker.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
         self.fail_on_violation(judged);
     }
 
@@ -247,10 +249,10 @@ impl World {
         self.wake_topic_users();
         self.wait_for(self.now + self.plan.quiet_micros_max + self.refused_wait_micros(), DELIVERED, |world| {
             world.data.topics.users.iter().find_map(|user| match user.role {
-                Role::Publisher | Role::Ended if !user.rests => Some(format!("{user:?} has not ended")),
+                Role::Publisher | Role::Ended if !user.is_idle => Some(format!("{user:?} has not ended")),
                 _ => Some(format!(
                     "{user:?} lacks {}",
-                    user.role.unprocessed_offset(world.data.topic_judge.ledger(&user.partition)?)?
+                    user.role.unprocessed_offset(world.data.topic_checker.ledger(&user.partition)?)?
                 )),
             })
         });
@@ -268,7 +270,7 @@ impl World {
         }
 
         let ordered = users.iter().filter(|user| matches!(user.style, UsagePattern::Ordered));
-        let messages = ordered.filter_map(|user| Some(self.data.topic_judge.ledger(&user.partition)?.next())).max();
+        let messages = ordered.filter_map(|user| Some(self.data.topic_checker.ledger(&user.partition)?.next())).max();
         messages.unwrap_or(0) * (1_000 * WAIT_MILLIS_MAX + self.plan.workload.deadline_micros)
     }
 }
@@ -280,7 +282,7 @@ fn kind_of(run: &TopicRun) -> &'static str {
         (_, Ok(TopicResult::Published(Publication { is_duplicate: true, .. }))) => "duplicate",
         (_, Ok(TopicResult::Published(Publication { is_delayed: true, .. }))) => "delayed",
         (_, Ok(TopicResult::Appended(_) | TopicResult::Published(_))) => "appended",
-        (_, Ok(TopicResult::Claimed(_))) if run.step.timed.iter().any(is_timer) => "evicted",
+        (_, Ok(TopicResult::Claimed(_))) if run.step.ttls.iter().any(is_timer) => "evicted",
         (_, Ok(TopicResult::Claimed(claimed))) if claimed.deliveries.iter().any(|(_, attempts)| *attempts > 1) => {
             "redelivered"
         }

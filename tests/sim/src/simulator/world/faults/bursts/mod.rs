@@ -81,7 +81,7 @@ impl BurstInjector {
     /// The bursts of a plan.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        let kinds = ALL.into_iter().zip(plan.bursts.often).map(|((burst, ..), often)| (burst, often));
+        let kinds = ALL.into_iter().zip(plan.bursts.per_minute).map(|((burst, ..), often)| (burst, often));
         Self {
             rng: plan.stream("storms"),
             kinds: kinds.filter(|(_, often)| *often > 0.0).collect(),
@@ -120,7 +120,7 @@ impl World {
             }
             BurstEvent::Fix(cuts) => self.network.fix_all(&cuts),
             BurstEvent::Flap { cuts, are_cut, period, until } => self.flap(cuts, are_cut, period, until),
-            BurstEvent::Clear(burst) => self.network.weather.clear(burst),
+            BurstEvent::Clear(burst) => self.network.disturbances.clear(burst),
             BurstEvent::Transfer { period, until } => self.transfer_again(period, until),
             BurstEvent::EndStarvation(node) => self.machines[node].starved = None,
             BurstEvent::Slow { node, how, is_slow } => self.set_slow(node, how, is_slow),
@@ -138,7 +138,7 @@ impl World {
                 self.cut_shape(burst, node);
             }
             Burst::Loss | Burst::Duplicates | Burst::Reorder | Burst::Minutes | Burst::Corrupt => {
-                self.network.weather.disturb(burst, &mut self.bursts.rng);
+                self.network.disturbances.disturb(burst, &mut self.bursts.rng);
                 let lasts = self.bursts.draw_duration();
                 self.schedule_burst_event(lasts, BurstEvent::Clear(burst));
             }

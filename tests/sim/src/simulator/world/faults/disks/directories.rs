@@ -47,7 +47,7 @@ impl DirectoryFaultInjector {
 impl World {
     /// Schedules the next of these faults, if the plan has any.
     pub(crate) fn schedule_directory_fault(&mut self) {
-        let DirectoryFaultInjector { rng, often, .. } = &mut self.name_faults;
+        let DirectoryFaultInjector { rng, often, .. } = &mut self.directory_faults;
         self.queue.push_at_random_time(self.now, rng, *often, Event::DirectoryFault);
     }
 
@@ -56,7 +56,7 @@ impl World {
         if self.quiet {
             return;
         }
-        let rng = &mut self.name_faults.rng;
+        let rng = &mut self.directory_faults.rng;
         let node = rng.usize(..self.machines.len());
         let before = rng.u64(..=NAMES_BEFORE_MAX);
         if self.all_are_bootstrapped() {
@@ -64,8 +64,8 @@ impl World {
             self.trace.log(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
             self.machines[node].disk.fail_names_after(before);
             // Few writes create a segment, so a fault at a random write would hardly ever hit one.
-            if self.name_faults.segments.bool() {
-                let node = self.name_faults.segments.usize(..self.machines.len());
+            if self.directory_faults.segments.bool() {
+                let node = self.directory_faults.segments.usize(..self.machines.len());
                 self.trace.log(self.now, || format!("FAULT the next segment is made by half (node {})", node + 1));
                 self.machines[node].disk.fail_next_segment();
             }
@@ -76,7 +76,7 @@ impl World {
     /// Lets the key index of a node lose its latest writes at the end of the process. If the power is lost too, the
     /// index may lose all its long values.
     pub(crate) fn roll_back_tree(&mut self, node: usize, power: bool) {
-        let Some(rng) = &mut self.name_faults.trees else { return };
+        let Some(rng) = &mut self.directory_faults.trees else { return };
         if power && rng.u8(..4) == 0 {
             self.machines[node].store.truncate_indexes();
             *self.counts.disk_faults.entry(VALUES_WERE_LOST).or_default() += 1;

@@ -9,7 +9,7 @@
 use crate::simulator::world::{Event, World, faults::injector::Fix};
 
 /// How often the run looks for a stream, in microseconds.
-const LOOK_MICROS: u64 = 100_000;
+const POLL_MICROS: u64 = 100_000;
 /// The silence in ticks: the time after which a receiver gives a stream up, and some more for slow clocks.
 const SILENCE_TICKS: u64 = 480;
 
@@ -17,7 +17,7 @@ impl World {
     /// Schedules the next look for a stream, if the plan has another one to cut.
     pub(crate) fn schedule_stream_cut(&mut self) {
         if self.counts.streams_cut < self.plan.streams_cut {
-            self.queue.push(self.now + LOOK_MICROS, Event::StreamCut);
+            self.queue.push(self.now + POLL_MICROS, Event::StreamCut);
         }
     }
 

@@ -47,7 +47,7 @@ pub(crate) struct Divergence {
     altered: BTreeMap<(usize, ShardId), LogIndex>,
     /// Replicas whose state is right again as a whole, but whose checkpoint may be wrong: one that is still being
     /// written may hold a wrong record, or a digest that was continued from a wrong record when that was overwritten.
-    doubtful: BTreeSet<(usize, ShardId)>,
+    suspect: BTreeSet<(usize, ShardId)>,
     /// All replicas that were ever altered.
     ever_altered: BTreeSet<(usize, ShardId)>,
     /// The remains of wrong states whose replicas are right again.
@@ -63,7 +63,7 @@ impl Divergence {
             often: plan.divergences.often,
             drawn: 0,
             altered: BTreeMap::new(),
-            doubtful: BTreeSet::new(),
+            suspect: BTreeSet::new(),
             ever_altered: BTreeSet::new(),
             repaired: RepairedStates::default(),
         }
@@ -82,7 +82,7 @@ impl Divergence {
     /// Forgets a replica that was deleted.
     pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
         self.altered.remove(&(node, shard));
-        self.doubtful.remove(&(node, shard));
+        self.suspect.remove(&(node, shard));
         self.repaired.forget(node, shard);
     }
 
@@ -97,7 +97,7 @@ impl Divergence {
 
     /// Whether a checkpoint of a replica may be wrong.
     pub(crate) fn is_suspect(&self, node: usize, shard: ShardId) -> bool {
-        self.doubtful.contains(&(node, shard))
+        self.suspect.contains(&(node, shard))
     }
 }
 
@@ -174,7 +174,7 @@ impl World {
         loaded: bool,
     ) {
         if loaded && self.observer.digest_at(shard, index) == Some(digest) {
-            self.divergence.doubtful.remove(&(node, shard));
+            self.divergence.suspect.remove(&(node, shard));
         }
 
         let Some(since) = self.divergence.altered.get(&(node, shard)).copied() else { return };
@@ -234,7 +234,7 @@ impl World {
             }
 
             self.divergence.altered.remove(&(node, shard));
-            self.divergence.doubtful.insert((node, shard));
+            self.divergence.suspect.insert((node, shard));
             self.report_withheld_entries(node, shard, index, false);
             self.state_begins(node, shard, index);
         }

@@ -29,47 +29,47 @@ pub(crate) struct UnreportedEntry {
 #[derive(Debug, Default)]
 pub(crate) struct RepairedStates {
     /// The entries that were applied, ascending by index.
-    unheard: BTreeMap<(usize, ShardId), Vec<UnreportedEntry>>,
+    unreported: BTreeMap<(usize, ShardId), Vec<UnreportedEntry>>,
     /// Checkpoints that hold a wrong state.
-    spoiled: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
+    bad_checkpoints: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
 }
 
 impl RepairedStates {
     /// Keeps an entry that a replica has applied. After a load the replica may apply the same entry again; only the
     /// last time counts.
     pub(crate) fn keep(&mut self, node: usize, applied: UnreportedEntry) {
-        let unheard = self.unheard.entry((node, applied.place.shard)).or_default();
-        unheard.retain(|earlier| earlier.entry.index < applied.entry.index);
-        unheard.push(applied);
+        let unreported = self.unreported.entry((node, applied.place.shard)).or_default();
+        unreported.retain(|earlier| earlier.entry.index < applied.entry.index);
+        unreported.push(applied);
     }
 
     /// Takes the entries that were kept for a replica.
     pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<UnreportedEntry> {
-        self.unheard.remove(&(node, shard)).unwrap_or_default()
+        self.unreported.remove(&(node, shard)).unwrap_or_default()
     }
 
     /// Forgets a replica that was deleted.
     pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
-        self.unheard.remove(&(node, shard));
-        self.spoiled.remove(&(node, shard));
+        self.unreported.remove(&(node, shard));
+        self.bad_checkpoints.remove(&(node, shard));
     }
 
     /// Whether a replica's files hold a wrong state that a start may find.
     pub(crate) fn has_bad_checkpoint(&self, node: usize, shard: ShardId) -> bool {
-        self.spoiled.contains_key(&(node, shard))
+        self.bad_checkpoints.contains_key(&(node, shard))
     }
 
     fn record_bad_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
-        self.spoiled.entry((node, shard)).or_default().insert((index, digest));
+        self.bad_checkpoints.entry((node, shard)).or_default().insert((index, digest));
     }
 
     /// Notes that a start has found these checkpoints and loaded the one at `index`. Returns whether that one is wrong.
     fn loads(&mut self, node: usize, shard: ShardId, found: &[(LogIndex, Digest)], index: LogIndex) -> bool {
-        let Some(spoiled) = self.spoiled.get_mut(&(node, shard)) else { return false };
+        let Some(spoiled) = self.bad_checkpoints.get_mut(&(node, shard)) else { return false };
         spoiled.retain(|checkpoint| found.contains(checkpoint));
         let is_wrong = spoiled.iter().any(|(at, _)| *at == index);
         if spoiled.is_empty() {
-            self.spoiled.remove(&(node, shard));
+            self.bad_checkpoints.remove(&(node, shard));
         }
         is_wrong
     }
