@@ -1,22 +1,22 @@
-"""The client of kv, a replicated and sharded key-value store.
+"""Python client for kv, a replicated and sharded key-value store.
 
     kv = kv_client.Client("kv://host1:7101,host2:7101")
     kv.put("session/7", "ada", ttl=60)
     print(kv.get("session/7").text())
 
-`kv_client.aio` has the same classes for asyncio, and `kv_client.testing` has stores for tests.
+`kv_client.aio` provides the same classes for asyncio, and `kv_client.testing` provides stores to use in tests.
 
-Warnings from the background go to the logger `kv_client`: at once if a call is waiting, and otherwise with the next
-call. Until then the client keeps the last 256.
+Warnings from background work are logged to the `kv_client` logger: immediately if a call is in progress, and otherwise
+during the next call. The client buffers the most recent 256 warnings until then.
 
-The child of a fork can keep using a client, although Python 3.12 and later warn about forking a process with threads.
-A watched map loads a new copy at its first read in the child. That read blocks, and fails during an outage.
+A forked child process can keep using a client, although Python 3.12 and later warn about forking a multi-threaded
+process. A watched map reloads its data the first time the child reads it. That read blocks, and fails during an outage.
 
-Ctrl-C or a cancelled task ends a call at once. An interrupted `lock` leaves no lock held, and an interrupted read of a
-stream or consumer skips no item.
+Ctrl-C or task cancellation interrupts a call immediately. An interrupted `lock` call never leaves the lock held, and an
+interrupted read from a stream or consumer never skips an item.
 
-The end of the program waits up to 2 s to release locks and unfinished jobs. A `multiprocessing` child also releases
-its locks at its end. From Python 3.12 on, the child's jobs time out unless it closes the client.
+At exit, the program waits up to 2 s for locks and unfinished jobs to be released. A `multiprocessing` child also
+releases its locks when it exits. On Python 3.12 and later, the child's jobs time out unless it closes the client.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        # asyncio takes longer to import than all of this package.
+        # Imported lazily, because importing asyncio takes longer than importing this whole package.
         if name in ("aio", "testing"):
             return importlib.import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

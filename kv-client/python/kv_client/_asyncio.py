@@ -1,4 +1,4 @@
-"""Runs calls for the asyncio classes. `_blocking` has the same functions for the others."""
+"""Runs native calls for the asyncio classes. `_blocking` provides the same functions for the blocking classes."""
 
 from __future__ import annotations
 
@@ -23,18 +23,22 @@ class AsyncFile(Protocol):
 
 
 Source: TypeAlias = _blocking.Source | AsyncIterable[Data] | AsyncFile
-"""The content of a blob."""
+"""The types that can supply a blob's content."""
 
 
 class _Dispatcher:
-    """The one waiter of an event loop, so that one wake-up serves many calls. The loop's reader keeps it alive."""
+    """Delivers call results to the futures of one event loop.
+
+    All calls on a loop share one waiter, so a single wake-up can complete many calls. The reader callback registered
+    with the loop keeps the dispatcher alive.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.waiter = Waiter(blocks=False)
         self.futures: dict[int, asyncio.Future[Any]] = {}
 
-        # The reader must not keep the context variables of its first caller.
+        # Use an empty context, so that the reader callback doesn't retain the first caller's context variables.
         contextvars.Context().run(loop.add_reader, self.waiter.socket.fileno(), self._dispatch)
 
     def _dispatch(self) -> None:
@@ -53,12 +57,12 @@ class _Dispatcher:
                 future.set_exception(result)
 
 
-# By the id of the loop, which no other loop can get while its dispatcher exists.
+# Keyed by `id(loop)`. A dispatcher references its loop, so the id can't be reused while the dispatcher exists.
 _dispatchers: weakref.WeakValueDictionary[int, _Dispatcher] = weakref.WeakValueDictionary()
 
 
 async def run(call: _native.Call[T]) -> T:
-    """Waits for the result of a call. If the task is cancelled, so is the call."""
+    """Runs a native call and returns its result. Cancelling the task cancels the call."""
     loop = asyncio.get_running_loop()
     dispatcher = _dispatchers.get(id(loop))
     if dispatcher is None or dispatcher.waiter.calls.is_inherited:
@@ -74,32 +78,33 @@ async def run(call: _native.Call[T]) -> T:
         dispatcher.waiter.calls.cancel(number)
         raise
     finally:
-        # A cancellation may come just after the result. The traceback must not keep that, since it may hold a lock.
+        # The task may be cancelled just after the result arrives. The result may hold a lock, so the traceback must not
+        # keep it alive.
         del future
 
 
 async def give_way() -> None:
-    """Lets the other tasks and the timers of the loop run."""
+    """Yields to the event loop, so that other tasks and timers can run."""
     await asyncio.sleep(0)
 
 
 async def completed(result: object) -> Any:
-    """The result of one of the application's functions, which may or may not be async."""
+    """Returns the result of an application callback, awaiting it first if it is awaitable."""
     return await result if inspect.isawaitable(result) else result
 
 
 def caller() -> object:
-    """Tells concurrent callers apart."""
+    """Returns an object that identifies the caller among concurrent callers: the current task."""
     return asyncio.current_task()
 
 
 def may_be_pooled() -> bool:
-    """Whether the calls of this `caller` may come from unrelated requests."""
+    """Returns whether the current `caller` may be shared by unrelated requests, which is never true of a task."""
     return False
 
 
 async def chunks_of(source: Source) -> AsyncIterator[Data]:
-    """The chunks of a blob's source. A blocking file is read on a thread, so that it does not stall the loop."""
+    """Yields the chunks of a blob source. Blocking files are read on a thread, to avoid stalling the event loop."""
     if isinstance(source, AsyncIterable) and not _is_async_file(source):
         async for chunk in source:
             yield chunk
@@ -112,7 +117,7 @@ async def chunks_of(source: Source) -> AsyncIterator[Data]:
 
 
 def _is_async_file(source: object) -> bool:
-    # Such a file may also be an iterable of lines, and a line of binary data can have any length.
+    # An async file may also be iterable by line, but `read` is safer, because a line of binary data can be any length.
     read = getattr(source, "read", None)
     return inspect.iscoroutinefunction(read) and bool(inspect.signature(read).parameters)
 
@@ -124,21 +129,21 @@ async def _read(read: Callable[[int], object]) -> Any:
 
 
 class Pool:
-    """Runs the handlers of a worker, each as a task."""
+    """Runs each of a worker's handlers as an asyncio task."""
 
     def __init__(self, _size: int) -> None:
         self._tasks: set[asyncio.Future[None]] = set()
 
     def start(self, work: Callable[[], Awaitable[None]]) -> Callable[[], object]:
-        """Returns the function that cancels the work."""
+        """Starts `work` as a task and returns a function that cancels it."""
         task = asyncio.ensure_future(work())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-        # A task that is cancelled before its first step could not report its end.
+        # Defer the cancellation, because a task that is cancelled before it starts can't report that it finished.
         return lambda: task.get_loop().call_soon(task.cancel)
 
     def close(self) -> None:
-        """Cancels the tasks that are left."""
+        """Cancels all remaining tasks."""
         for task in self._tasks:
             task.cancel()

@@ -1,4 +1,4 @@
-"""Runs calls for the blocking classes. `_asyncio` has the same functions for the others."""
+"""Runs native calls for the blocking classes. `_asyncio` provides the same functions for the asyncio classes."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from kv_client.arguments import Data
 T = TypeVar("T")
 
 Source: TypeAlias = Data | IO[bytes] | Iterable[Data]
-"""The content of a blob."""
+"""The types that can supply a blob's content."""
 
 RUNS_COROUTINES = False
 
 READ_BYTES = 512 * 1024
 
-# Further waiters are closed after their call.
+# Maximum number of idle waiters kept for reuse. Any others are closed after their call.
 _IDLE_MAX = 64
 _idle: list[Waiter] = []
 
 
 def run(call: _native.Call[T]) -> T:
-    """Waits for the result of a call. If the wait is interrupted, the call is cancelled."""
+    """Runs a native call and blocks until it returns a result. Interrupting the wait cancels the call."""
     if _uses_gevent():
         from kv_client import _gevent
 
@@ -43,7 +43,7 @@ def run(call: _native.Call[T]) -> T:
             return result  # type: ignore[no-any-return]
         raise result
     finally:
-        # A cycle with the traceback would keep the callers' guards and streams alive.
+        # Break the reference cycle with the traceback, which would keep the callers' guards and streams alive.
         del result
 
 
@@ -62,7 +62,7 @@ def _run_on_own_waiter(call: _native.Call[Any]) -> tuple[bool, Any]:
 
 
 def _may_use_pool() -> bool:
-    # A socket of eventlet serves only the thread that has made it, so there the pool is that of the first thread.
+    # An eventlet socket only works on the thread that created it, so under eventlet only the main thread uses the pool.
     return socket.socket.__module__ == "socket" or threading.get_native_id() == os.getpid()
 
 
@@ -73,38 +73,41 @@ def _borrow() -> Waiter:
         except IndexError:
             return Waiter(blocks=True)
 
-        # A socket from before eventlet's patches would block all greenlets.
+        # A socket created before eventlet's monkey patching would block all greenlets.
         if type(waiter.socket) is socket.socket and not waiter.calls.is_inherited:
             return waiter
 
 
 def give_way() -> None:
-    """Lets other greenlets run. Threads need no help for that."""
+    """Yields to other greenlets under gevent. Threads are preempted, so they don't need to yield."""
     if _uses_gevent():
         sys.modules["gevent"].sleep(0)
 
 
 def completed(result: object) -> object:
-    """The result of one of the application's functions."""
+    """Returns the result of an application callback unchanged. The asyncio version awaits it."""
     return result
 
 
 def caller() -> object:
-    """Tells concurrent callers apart. A thread's id would not, since a later thread may get the same."""
+    """Returns an object that identifies the caller among concurrent callers: the current thread.
+
+    A thread id would not work, because a later thread may reuse it.
+    """
     return threading.current_thread()
 
 
 def may_be_pooled() -> bool:
-    """Whether the calls of this `caller` may come from unrelated requests."""
+    """Returns whether the current `caller` may be a pool thread that is shared by unrelated requests."""
     return threading.current_thread() is not threading.main_thread()
 
 
 def chunks_of(source: Source) -> Iterator[Data]:
-    """The chunks of a blob's source."""
+    """Yields the chunks of a blob source."""
     if isinstance(source, Data):
         yield source
     elif hasattr(source, "read"):
-        # A file that has no data yet returns `None`, which must not pass for its end.
+        # A non-blocking file returns `None` if no data is available yet, which must not be mistaken for end of file.
         while (chunk := source.read(READ_BYTES)) not in (b"", ""):
             yield chunk
     elif isinstance(source, Mapping | Set):
@@ -114,16 +117,16 @@ def chunks_of(source: Source) -> Iterator[Data]:
 
 
 class Pool:
-    """Runs the handlers of a worker, on up to `size` threads. They are daemons, so one that hangs holds up no exit."""
+    """Runs a worker's handlers on up to `size` threads. They are daemon threads, so a hung handler can't block exit."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._threads = 0
-        # The worker has at most `size` jobs. `None` ends a thread.
+        # Unbounded, because the worker has at most `size` jobs at a time. `None` makes a thread exit.
         self._work: queue.Queue[Callable[[], None] | None] = queue.Queue()
 
     def start(self, work: Callable[[], None]) -> Callable[[], object]:
-        """Returns the function that cancels the work, which for a thread does nothing."""
+        """Schedules `work` on a thread. Returns a cancel function that does nothing, as threads can't be cancelled."""
         if self._threads < min(self._size, self._work.unfinished_tasks + 1):
             threading.Thread(target=self._serve, name="kv-worker", daemon=True).start()
             self._threads += 1
@@ -133,7 +136,7 @@ class Pool:
         return lambda: None
 
     def close(self) -> None:
-        """Lets each thread end after its work."""
+        """Makes each thread exit once it has finished its work."""
         for _ in range(self._threads):
             self._work.put(None)
 

@@ -1,4 +1,4 @@
-"""Releases the locks and deliveries of a process at its end."""
+"""Releases a process's locks and deliveries when it exits."""
 
 from __future__ import annotations
 
@@ -13,29 +13,31 @@ from collections.abc import Callable
 from kv_client import _native
 from kv_client.errors import KvError
 
-# Handlers of these signals often exit with the status that a shell would report.
+# Exit statuses that indicate a clean stop. SIGINT and SIGTERM handlers often exit with the status that a shell would
+# report for the signal.
 _STATUSES_OF_A_STOP = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 
 last_calls: list[Callable[[], None]] = []
-"""What the adapters do at the end of a process, after its threads."""
+"""Callbacks that the adapters register to run at process exit, after the process's threads have finished."""
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """Tells a crash from a request to stop, such as Ctrl-C, a cancellation or `sys.exit(0)`."""
+    """Returns whether `error` is a failure, as opposed to a request to stop (Ctrl-C, cancellation or `sys.exit(0)`)."""
     if isinstance(error, SystemExit):
         return error.code not in _STATUSES_OF_A_STOP
 
-    # The timeout of gevent is no `Exception`.
+    # `gevent.Timeout` is not a subclass of `Exception`.
     gevent = sys.modules.get("gevent")
     return isinstance(error, Exception) or (gevent is not None and isinstance(error, gevent.Timeout))
 
 
 def is_generator_closed(error: BaseException | None) -> bool:
-    """Whether this ends a generator whose caller is gone. It does not tell whether that caller has crashed."""
+    """Returns whether `error` is closing an abandoned generator. This doesn't reveal whether its caller crashed."""
     if isinstance(error, GeneratorExit):
         return True
 
-    # An event loop that ends cancels the closing of its generators, so they get the cancellation at their `yield`.
+    # At shutdown, an event loop cancels the tasks that close its async generators, so the generators receive
+    # `CancelledError` at their `yield`.
     asyncio = sys.modules.get("asyncio")
     if asyncio is None or error is None or not isinstance(error, asyncio.CancelledError):
         return False
@@ -47,31 +49,32 @@ def is_generator_closed(error: BaseException | None) -> bool:
 
 @atexit.register
 def _end_program() -> None:
-    # Python keeps an uncaught exception, but not the status of `sys.exit`.
+    # Python records an uncaught exception in `sys.last_value`, but doesn't record the status passed to `sys.exit`.
     error = getattr(sys, "last_value", None)
     _release_all(None if error is None else is_failure(error))
 
 
 @functools.cache
 def prepare(_process_id: int) -> None:
-    """Prepares, once in each process, for the end of a child of `multiprocessing`, which skips `atexit`."""
+    """Registers exit cleanup for `multiprocessing` children, which skip `atexit` handlers. Runs once per process."""
     if "multiprocessing.util" not in sys.modules:
         return
     from multiprocessing import parent_process, util
 
     def register(_: object) -> None:
-        # After the application's own finalizers, which may still need their locks.
+        # Run after the application's own finalizers, which may still need their locks.
         util.Finalize(None, _end_child, exitpriority=-1_000)
 
     if parent_process() is not None:
         register(None)
     else:
-        # This may be a child that still imports the main module. It will forget its finalizers after that.
+        # This may be a child that is still importing the main module, after which its finalizers are cleared.
         util.register_after_fork(_end_child, register)
 
 
 def _end_child() -> None:
-    # Later versions hide the child's exception from finalizers, and a crash must not pass for a clean stop.
+    # Python 3.12 and later hide the child's exception from finalizers. Assume a failure there, so that a crash is never
+    # mistaken for a clean stop.
     has_failed = is_failure(sys.exception()) or sys.version_info >= (3, 12)
 
     def release_after_threads() -> None:
@@ -79,7 +82,7 @@ def _end_child() -> None:
             threads[0].join()
         _release_all(has_failed)
 
-    # The child's threads go on after its finalizers, and some end only after the main thread.
+    # The child's threads keep running after its finalizers, and some only exit after the main thread does.
     if _other_threads():
         threading.Thread(target=release_after_threads, daemon=False).start()
     else:
@@ -100,13 +103,14 @@ def _release_all(has_failed: bool | None) -> None:
 
 
 def _stop_clients(has_failed: bool | None) -> None:
-    from kv_client._waiter import Waiter  # That module imports this one.
+    from kv_client._waiter import Waiter  # Imported here to avoid a circular import.
 
     call = _native.release_all(has_failed)
     if call is None:
         return
 
-    # This ends the waits of daemon threads with an error. They were about to end anyway, so they do it quietly.
+    # Stopping the clients makes pending calls in daemon threads fail. Those threads are about to be terminated anyway,
+    # so suppress their tracebacks.
     report = threading.excepthook
 
     def report_others(arguments: threading.ExceptHookArgs) -> None:

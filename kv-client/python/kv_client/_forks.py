@@ -1,7 +1,7 @@
-"""Lets SIGTERM end the children that a process forks while it runs a worker.
+"""Restores the default SIGTERM action in child processes that are forked while a worker is running.
 
-They would inherit the signal handler that stops the worker, which does nothing in a child. `multiprocessing` ends its
-children by SIGTERM, and would wait for them for ever.
+The children would otherwise inherit the signal handler that stops the worker, which has no effect in a child.
+`multiprocessing` terminates its children with SIGTERM, and would then wait for them forever.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _forking = threading.local()
 
 
 def _block_sigterm() -> None:
-    # Python forgets a signal that reaches the child before the hooks have run. A blocked one waits.
+    # Python discards a signal that reaches the child before the fork hooks have run. A blocked signal stays pending.
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]) if running_workers else None
 
 

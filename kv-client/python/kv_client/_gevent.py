@@ -1,4 +1,4 @@
-"""Runs the calls of all greenlets of a thread on one waiter, so that a waiting call takes no file descriptor."""
+"""gevent support. All greenlets of a thread share one waiter, so a pending call needs no file descriptor of its own."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kv_client.errors import Invalid
 class _Dispatcher:
     def __init__(self) -> None:
         self.hub = gevent.get_hub()
-        # A handler of `logging` may wait, which the hub itself must not.
+        # Log from a separate greenlet, because a `logging` handler may block and the hub must not.
         self.waiter = Waiter(blocks=False, log=functools.partial(gevent.spawn, log_warnings))
         self.results: dict[int, AsyncResult] = {}
         self._reader: Any = None
@@ -38,7 +38,7 @@ class _Dispatcher:
         finally:
             self.results.pop(number, None)
 
-            # An idle reader would keep `gevent.wait` from returning.
+            # An idle I/O watcher would prevent `gevent.wait` from returning.
             if not self.results and self._reader is not None:
                 self._reader.stop()
                 self._reader.close()
@@ -50,7 +50,7 @@ class _Dispatcher:
         except BlockingIOError:
             return
         except Invalid as error:
-            # These greenlets were waiting during a fork, and their calls have stayed with the parent.
+            # These greenlets were waiting when the process forked, and their calls belong to the parent.
             ended = [(number, False, error) for number in self.results]
 
         for number, has_succeeded, result in ended:
@@ -58,12 +58,12 @@ class _Dispatcher:
                 self.results[number].set((has_succeeded, result))
 
 
-# By the kernel's id of the thread, which gevent does not patch.
+# Keyed by native thread id, which gevent does not patch.
 _dispatchers: dict[int, _Dispatcher] = {}
 
 
 def run(call: _native.Call[Any]) -> tuple[bool, Any]:
-    """As `Waiter.run`."""
+    """Runs a native call from a greenlet. Like `Waiter.run`, returns a success flag and the result or exception."""
     thread = threading.get_native_id()
     dispatcher = _dispatchers.get(thread)
     if dispatcher is None or dispatcher.hub is not gevent.get_hub() or dispatcher.waiter.calls.is_inherited:
@@ -72,6 +72,6 @@ def run(call: _native.Call[Any]) -> tuple[bool, Any]:
     try:
         return dispatcher.run(call)
     finally:
-        # Only the first thread is sure to live on.
+        # Keep an idle dispatcher only for the main thread, because any other thread may exit.
         if not dispatcher.results and thread != os.getpid():
             _dispatchers.pop(thread, None)

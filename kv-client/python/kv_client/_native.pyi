@@ -1,4 +1,4 @@
-# The module that `src/` implements. Results are tuples in the order of the fields in `results.py`.
+# Type stubs for the extension module in `src/`. Results are tuples, in the field order of the classes in `results.py`.
 
 from typing import Any, Generic, Literal, Self, TypeAlias, TypeVar, final
 

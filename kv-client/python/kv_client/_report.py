@@ -1,4 +1,4 @@
-"""Tells the application of trouble: mistakes in its code by `warnings`, and all else by `logging`."""
+"""Reports problems to the application: programming mistakes via `warnings`, and everything else via `logging`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ logger = logging.getLogger("kv_client")
 
 
 def log_warnings(messages: list[str]) -> None:
-    """Logs warnings of the Rust client."""
+    """Logs warnings from the Rust client."""
     for message in messages:
         logger.warning("%s", message)
 
 
 def warn(message: str) -> None:
-    """Warns of a dangerous call, at the application's line. Python shows this category by default."""
+    """Emits a `RuntimeWarning`, which Python shows by default, attributed to the application's calling line."""
     frame = sys._getframe()
     level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("kv_client."):

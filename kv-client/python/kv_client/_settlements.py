@@ -1,4 +1,4 @@
-"""Tells a worker which of its running jobs a `Group` has settled, which may know only their ids."""
+"""Notifies a worker when one of its running jobs is settled through a `Group`, which may only have the job's id."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
-# By the names of the topic and the group, and the job's id. An entry goes with its job.
+# Keyed by `((topic, group), job id)`. An entry is removed when its job is garbage collected.
 settlements: WeakValueDictionary[tuple[tuple[str, str], str], threading.Event] = WeakValueDictionary()
 
 

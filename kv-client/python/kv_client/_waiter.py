@@ -1,4 +1,4 @@
-"""The socket on which Python waits for the results of calls."""
+"""The socket-based mechanism with which Python waits for the results of native calls."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from kv_client._report import log_warnings
 
 
 class Waiter:
-    """A native waiter with its socket, which is readable while calls have ended.
+    """A native waiter and its socket, which is readable whenever results of completed calls are available.
 
-    The wait is one of Python's own. So it frees the GIL, Ctrl-C ends it, and gevent switches to other greenlets.
+    The wait is an ordinary Python socket read, so it releases the GIL, can be interrupted by Ctrl-C, and lets gevent
+    switch to other greenlets.
     """
 
     def __init__(self, *, blocks: bool, log: Callable[[list[str]], object] = log_warnings) -> None:
@@ -25,8 +26,12 @@ class Waiter:
         self.socket.setblocking(blocks)
 
     def take(self) -> list[tuple[int, bool, Any]]:
-        """The calls that have ended. It waits for one as long as its socket does, or until it logs a warning."""
-        # A greenlet that has waited during a fork goes on in the child too. There it must leave the byte to the parent.
+        """Returns the completed calls.
+
+        Waits, subject to the socket's blocking mode and timeout, until a call completes or there is a warning to log.
+        """
+        # Peek first. A greenlet that was waiting during a fork also resumes in the child, where it must not consume the
+        # parent's wake-up byte.
         self.socket.recv(1, socket.MSG_PEEK)
         if not self.calls.is_inherited:
             self.socket.recv(64)
@@ -36,7 +41,7 @@ class Waiter:
         return self.calls.take()
 
     def run(self, call: _native.Call[Any]) -> tuple[bool, Any]:
-        """Waits for its only call. Returns whether that has succeeded, and the result or the exception."""
+        """Runs `call` as this waiter's only call. Returns a success flag and the result or exception."""
         try:
             self.calls.start(call)
             while not (ended := self.take()):
@@ -47,9 +52,9 @@ class Waiter:
         return ended[0][1:]
 
     def close(self) -> None:
-        """Cancels all its calls."""
+        """Closes the waiter and cancels all its calls."""
         if self.calls.is_inherited:
-            # A daemon closes the descriptors that it inherits, so this number may be that of another file by now.
+            # A daemon closes its inherited file descriptors, so this descriptor may now refer to a different file.
             self.socket.detach()
         else:
             self.calls.close()

@@ -1,4 +1,4 @@
-"""The types of arguments."""
+"""Argument types, and helpers that validate and convert arguments."""
 
 from __future__ import annotations
 
@@ -16,23 +16,31 @@ from kv_client.errors import Invalid
 T = TypeVar("T")
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
-"""A key of 1 to 4,096 bytes, or a value of up to 1 MiB. A `str` is stored as UTF-8."""
+"""A key (1 to 4,096 bytes) or a value (up to 1 MiB). A `str` is encoded as UTF-8."""
 
 Time: TypeAlias = float | timedelta
-"""A number is seconds."""
+"""A duration, given as a number of seconds or a `timedelta`."""
 
 Consistency: TypeAlias = Literal["linearizable", "stale"] | Time
-"""How fresh a read must be. A time asks for a bounded read, which sees every write that is older than that."""
+"""The consistency level of a read. A duration requests bounded staleness: the read sees all writes older than that."""
 
 Durability: TypeAlias = Literal["sync", "async"]
-"""A sync write is on a majority's disks when it returns. An async one is only in its leader's memory."""
+"""The durability level of a write.
+
+When a sync write returns, it is on disk on a quorum of replicas. When an async write returns, it is only guaranteed to
+be in the leader's memory.
+"""
 
 Start: TypeAlias = str | int | datetime
-"""A place in a topic: `"start"`, `"now"`, `"last:50"`, a subscriber's `position`, an offset, or an aware datetime."""
+"""A position in a topic.
+
+One of `"start"`, `"now"`, a count such as `"last:50"`, a subscriber's `position`, an offset, or a timezone-aware
+datetime.
+"""
 
 
 class AnyRevision(enum.Enum):
-    """The type of `ANY_REVISION`."""
+    """The type of the `ANY_REVISION` sentinel."""
 
     ANY_REVISION = enum.auto()
 
@@ -41,14 +49,14 @@ class AnyRevision(enum.Enum):
 
 
 ANY_REVISION: Final = AnyRevision.ANY_REVISION
-"""The default of `if_revision`: the write has no condition."""
+"""The default value of `if_revision`, which makes a write unconditional."""
 
 Condition: TypeAlias = int | AnyRevision
-"""The revision that a write requires, or 0 for an absent key."""
+"""The revision that a key must have for a write to succeed. 0 requires that the key doesn't exist."""
 
 
 class PutOptions(TypedDict, total=False):
-    """The options of a put that have no bearing on the type of its receipt."""
+    """The keyword arguments of `Client.put` that don't affect the type of the returned receipt."""
 
     ttl: Time | None
     keep_ttl: bool
@@ -58,17 +66,17 @@ class PutOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """PEM files for encrypted connections. The client reads them again for each new connection."""
+    """Paths of the PEM files for TLS connections. The client rereads the files for each new connection."""
 
     ca: str | os.PathLike[str]
-    """The authorities that the client trusts."""
+    """Path of the CA certificates that the client trusts."""
     cert: str | os.PathLike[str] | None = None
-    """The client's own certificate."""
+    """Path of the client certificate."""
     key: str | os.PathLike[str] | None = None
-    """The key of that certificate, unless it is in the same file."""
+    """Path of the client certificate's private key, if the key is not in the certificate file."""
 
     def _files(self) -> tuple[str, tuple[str, str] | None]:
-        # A daemon changes its directory before it connects.
+        # Use absolute paths, because a daemon may change its working directory before it connects.
         ca = os.path.abspath(self.ca)
         if self.cert is not None:
             return ca, (os.path.abspath(self.cert), os.path.abspath(self.key or self.cert))
@@ -78,47 +86,50 @@ class Tls:
 
 
 class TopicLimits(TypedDict, total=False):
-    """The options of a topic that can change. The limits are those of each partition, and `None` is no limit."""
+    """The topic options that can be changed after creation. Limits apply per partition, and `None` means unlimited."""
 
     max_messages: int | None
     max_bytes: int | None
-    """1 GiB by default."""
+    """Maximum total size of a partition's messages, in bytes. Defaults to 1 GiB."""
     max_age: Time | None
-    """A message is dropped after this time."""
+    """Maximum age of a message. Older messages are dropped."""
     max_attempts: int | None
-    """A message is dead for a group after so many deliveries; 10 by default."""
+    """Maximum number of deliveries to a group before a message is marked dead for that group. Defaults to 10."""
     when_full: Literal["refuse", "drop_oldest"]
-    """By default a publish at a limit raises `Full`."""
+    """What happens to a publish when a limit is reached. The default, `"refuse"`, raises `Full`."""
     queue: bool
-    """Whether a message is deleted once all groups have settled it."""
+    """Whether the topic is a queue, which deletes each message once all groups have settled it."""
     min_backoff: Time
-    """The pause after the first failed attempt; 10 s by default. It doubles with each further one."""
+    """The retry delay after a message's first failed attempt, doubled after each later failure. Defaults to 10 s."""
     max_backoff: Time
-    """The longest such pause; 10 s by default."""
+    """The maximum retry delay after a failed attempt. Defaults to 10 s."""
     dedup_window: Time
-    """The time for which the `id` of a publish is remembered; 5 minutes by default."""
+    """How long the `id` of a published message is kept for deduplication. Defaults to 5 minutes."""
 
 
 class TopicOptions(TopicLimits, total=False):
-    """All options of a topic."""
+    """The options for creating a topic, including those in `TopicLimits`."""
 
     partitions: int
-    """1 to 64."""
+    """Number of partitions, from 1 to 64."""
     groups: Sequence[str]
-    """The groups that exist from the start."""
+    """Names of the consumer groups to create together with the topic."""
     ordered: bool
-    """Whether a group gets the messages of each partition one at a time, in their order."""
+    """Whether a group receives each partition's messages one at a time and in order."""
 
 
 def listed(items: Iterable[T]) -> list[T]:
-    """The items of an argument that takes several. A single key would fall apart into its letters."""
+    """Converts an iterable argument to a list. Rejects a single key, which would be split into characters or bytes."""
     if isinstance(items, Data):
         raise TypeError(f"give several items, as in a list, and not one {type(items).__name__}")
     return list(items)
 
 
 def pairs_of(items: Iterable[tuple[T, T]]) -> list[tuple[T, T]]:
-    """Pairs of a key and a value. A text of two letters, or a dict of two keys, would pass for one."""
+    """Converts an iterable argument to a list of key-value pairs.
+
+    Rejects items that would unpack as a pair by accident, such as a two-character string or a dict with two keys.
+    """
     pairs = []
     for pair in listed(items):
         if not isinstance(pair, tuple) and isinstance(pair, Data | Mapping | Set):
@@ -129,12 +140,12 @@ def pairs_of(items: Iterable[tuple[T, T]]) -> list[tuple[T, T]]:
 
 
 def check_has_run(result: object, argument: object) -> None:
-    """Refuses the result of a function that has put off the work on its argument."""
+    """Raises `TypeError` if a callback returned a coroutine or generator instead of doing its work on `argument`."""
     if isinstance(result, CoroutineType):
         result.close()
         raise TypeError("the function has returned a coroutine, which nobody would run; await it, with kv_client.aio")
 
-    # A generator over the function's finished results is harmless.
+    # A generator that only yields results the callback has already computed is harmless.
     if isinstance(result, GeneratorType | AsyncGeneratorType):
         frame = result.gi_frame if isinstance(result, GeneratorType) else result.ag_frame
         if frame and any(variable is argument for variable in frame.f_locals.values()):
@@ -142,7 +153,7 @@ def check_has_run(result: object, argument: object) -> None:
 
 
 def native_condition(if_revision: Condition | None) -> int | None:
-    """A condition as the native module takes it."""
+    """Converts an `if_revision` argument to the native module's representation. Warns if it is `None`."""
     if if_revision is None:
         warn(
             "if_revision=None writes without a condition. An async write has no revision, so make that one sync. "
@@ -152,7 +163,7 @@ def native_condition(if_revision: Condition | None) -> int | None:
 
 
 def native_start(start: Start) -> str | int | tuple[float]:
-    """A start as the native module takes it."""
+    """Converts a topic position to the native module's representation."""
     if isinstance(start, datetime):
         if start.utcoffset() is None:
             raise Invalid("the time has no zone; give one, as in datetime.now(UTC)")

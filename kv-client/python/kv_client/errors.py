@@ -1,7 +1,7 @@
-"""The exceptions. Each says what to do next, and whether the operation took effect.
+"""Exception classes. Each one indicates what to do next and whether the operation took effect.
 
-Only `OutcomeUnknown` stands for a write that may have happened. No class derives from `OSError` or `TimeoutError`,
-which libraries retry without asking. A missing key is no error: a read returns `None`.
+`OutcomeUnknown` is the only error after which a write may have been applied. None of the classes derives from `OSError`
+or `TimeoutError`, because some libraries retry those automatically. A missing key is not an error: reads return `None`.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ if TYPE_CHECKING:
 _TRANSIENT = frozenset({"Unavailable", "Overloaded", "DiskFull", "Timeout"})
 
 
-# The native module makes these objects and sets their attributes. It must run no Python code, such as an `__init__`.
+# The native module creates these exceptions and sets their attributes. It must not run any Python code while doing so,
+# so don't add an `__init__`.
 class KvError(Exception):
-    """A failed call. The client has already retried it as often as its timeout allowed."""
+    """Base class of all kv errors. The client has already retried the call for as long as its timeout allowed."""
 
     kind: str = "Internal"
-    """The name of the class. For `OutcomeUnknown` it names the cause, such as `"Timeout"`."""
+    """The name of the error class. For `OutcomeUnknown`, the name of the underlying cause, such as `"Timeout"`."""
     outcome: Literal["not_applied", "unknown"] = "not_applied"
-    """Whether the operation may have taken effect."""
+    """`"unknown"` if the operation may have taken effect, and `"not_applied"` if it did not."""
     retry_after: float | None = None
-    """The seconds to wait before another try, if the node has said so."""
+    """Number of seconds to wait before retrying, if the node specified a delay."""
     current: int | None = None
-    """With `Conflict`: the key's revision, or `None` if the key is absent. Retry with `current or 0`."""
+    """For `Conflict`, the key's current revision, or `None` if the key doesn't exist. Retry with `current or 0`."""
     key: bytes | None = None
-    """With `Conflict`: the key of a transaction's requirement, or the name of a lock."""
+    """For `Conflict`, the key whose transaction requirement failed, or the name of the lock."""
     _current_entry: tuple[bytes, int] | None = None
 
     def __init_subclass__(cls) -> None:
@@ -36,84 +37,84 @@ class KvError(Exception):
 
     @property
     def retryable(self) -> bool:
-        """Whether the same call may succeed later, without the risk of doing it twice."""
+        """Whether retrying the call may succeed and carries no risk of applying it twice."""
         return self.kind in _TRANSIENT and self.outcome == "not_applied"
 
     @property
     def may_pass(self) -> bool:
-        """Whether the cause may pass, as an outage does. A stream or a consumer can be read on after such an error."""
+        """Whether the cause may be temporary, such as an outage. Streams and consumers can continue afterwards."""
         return self.kind in _TRANSIENT or self.kind in ("SessionExpired", "Corrupt")
 
     @property
     def current_entry(self) -> Entry | None:
-        """With `Conflict` of a write with `return_previous`: the key's entry, if the shard has sent it."""
-        from kv_client.results import Entry  # That module imports this one.
+        """For `Conflict` on a write with `return_previous`, the key's current entry, if the shard returned it."""
+        from kv_client.results import Entry  # Imported here to avoid a circular import.
 
         return Entry(*self._current_entry) if self._current_entry else None
 
 
 class OutcomeUnknown(KvError):
-    """The write may have happened, or may still happen, at most once. Read the key and decide."""
+    """The write may have been applied, or may still be applied, at most once. Read the key to decide what to do."""
 
     kind = "Timeout"
     outcome = "unknown"
 
 
 class Unavailable(KvError):
-    """No node could serve the call in time. Wait, and try again."""
+    """No node was able to serve the request before the timeout. Wait and retry."""
 
 
 class Overloaded(KvError):
-    """A queue is full, in this process or at a node. Wait for `retry_after`, and try again."""
+    """A request queue is full, either in this process or on a node. Wait for `retry_after` seconds and retry."""
 
 
 class DiskFull(KvError):
-    """A node has no space left. Free some."""
+    """A node is out of disk space. Free some space on it."""
 
 
 class Timeout(KvError):
-    """The time passed before the call had an effect. Try again, or give it more time."""
+    """The call timed out without taking effect. Retry it, or use a longer timeout."""
 
 
 class SessionExpired(KvError):
-    """The session of the write has expired. Try again."""
+    """The client session used for the write expired. Retry the write."""
 
 
 class Conflict(KvError):
-    """A condition did not hold, another holds the lock, or a delivery has gone to another consumer."""
+    """A condition failed, someone else holds the lock, or the message was redelivered to another consumer."""
 
 
 class Invalid(KvError, ValueError):
-    """The call can never succeed as it is. Correct it."""
+    """The call is invalid and can never succeed as it is. Correct it instead of retrying."""
 
 
 class Unsupported(KvError):
-    """The nodes run a version that can't do this. Upgrade them."""
+    """The nodes run a version that doesn't support this operation. Upgrade them."""
 
 
 class WrongCluster(KvError):
-    """The addresses belong to another cluster, or to more than one. Check them."""
+    """The addresses belong to a different cluster, or to more than one cluster. Check the addresses."""
 
 
 class Corrupt(KvError):
-    """A replica is out of service, or a blob is damaged. Look at `kv status`."""
+    """A replica is out of service, or a blob is corrupt. Run `kv status` for details."""
 
 
 class Internal(KvError):
-    """This is a bug of kv. Please report it."""
+    """An internal error, which indicates a bug in kv. Please report it."""
 
 
 class Denied(KvError):
-    """The nodes do not allow the call. Check the token, the user's rights and the certificates."""
+    """The nodes denied access. Check the token, the user's permissions and the certificates."""
 
 
 class NotFound(KvError):
-    """There is no such topic or group. Check the name, or create it."""
+    """The topic or consumer group doesn't exist. Check the name, or create it."""
 
 
 class Full(KvError):
-    """The topic is at a limit. Wait for its consumers, or raise the limit."""
+    """The topic has reached one of its limits. Wait for its consumers to catch up, or raise the limit."""
 
 
 class HistoryLost(KvError):
-    """The cluster has forgotten what was asked for, such as a snapshot, or a position from before a restore."""
+    """The cluster no longer has the requested history, such as a snapshot or a position from before a restore."""

@@ -1,4 +1,4 @@
-"""The events of a watch, for a `match` statement."""
+"""The events that a watch yields, designed for use in a `match` statement."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from kv_client.results import Entry
 
 @dataclass(frozen=True, slots=True)
 class Put(Entry):
-    """The key was written."""
+    """A watch event reporting that a key was written."""
 
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Exists(Entry):
-    """The key exists. A watch lists it at its start with `initial`, or after a loss of history."""
+    """A watch event listing an existing key, at the start of a watch with `initial` or after `HistoryLost`."""
 
     key: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """The key was deleted."""
+    """A watch event reporting that a key was deleted."""
 
     key: bytes
     revision: int
@@ -32,7 +32,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Expired:
-    """The key's time to live has ended."""
+    """A watch event reporting that a key's time to live expired."""
 
     key: bytes
     revision: int
@@ -40,24 +40,33 @@ class Expired:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """No key has changed, but the watch's token may be newer. A quiet watch gets this about every 5 seconds."""
+    """A watch event reporting that no key changed, although the watch's token may have advanced.
+
+    An idle watch receives this event about every 5 seconds.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryLost:
-    """The cluster has lost the changes behind the watch's place. All keys that exist follow, and then `Synced`."""
+    """A watch event reporting that the cluster no longer has the changes since the watch's position.
+
+    The watch then lists all existing keys, followed by `Synced`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """All keys that exist have come. A key that no event has named since the start, or since the loss, is absent."""
+    """A watch event reporting that all existing keys have been listed.
+
+    Any key that has not appeared in an event since the start of the watch, or since `HistoryLost`, doesn't exist.
+    """
 
 
 Event: TypeAlias = Put | Exists | Delete | Expired | Progress | HistoryLost | Synced
 
 
 def event_of(found: tuple[str, bytes, bytes, int]) -> Event:
-    """Makes an event from the tuple of the native module."""
+    """Converts a tuple from the native module to an event."""
     name, key, value, revision = found
     match name:
         case "Put":

@@ -1,7 +1,7 @@
-"""Storage for the rate limits of `limits`, and so of Flask-Limiter and slowapi.
+"""A storage backend for the `limits` rate limiting library, which Flask-Limiter and slowapi use.
 
-Importing this module registers the schemes `kv://` and `async+kv://`. They have the fixed window and the sliding window
-counter. A hit is one increment, so a hot key has no conflicts, and a retry never counts twice.
+Importing this module registers the `kv://` and `async+kv://` schemes. Both support the fixed window and sliding window
+counter strategies. Each hit is a single increment, so hot keys cause no conflicts and a retry is never counted twice.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from limits.storage import base
 from kv_client import Client, Entry, Invalid, KeyEntry, KvError
 from kv_client._shared import aio_client_for, client_for, delete_all, warn_of_options
 
-# The name of a limit has identifiers that callers choose. A longer one is stored as its hash.
+# Maximum length of a limit's name, which contains caller-supplied identifiers. Longer names are stored as a hash.
 _NAME_BYTES_MAX = 1_024
 
-# The counters of each `key_prefix` lie in a folder below the prefix, so they need no further rights.
+# The counters for each `key_prefix` are stored in a folder under `prefix`, so they need no additional permissions.
 _FOLDER_MARK = b"key_prefix="
 
 _OPTIONS = ("key_prefix", "prefix", "timeout", "wrap_exceptions")
@@ -31,12 +31,12 @@ _OPTIONS = ("key_prefix", "prefix", "timeout", "wrap_exceptions")
 
 @dataclass(frozen=True, slots=True)
 class _Window:
-    """A sliding window at this moment: the counters of two periods, whose keys have one hash tag."""
+    """A sliding window at the current time: the counter keys of the previous and current periods, with one hash tag."""
 
     keys: tuple[bytes, bytes]
     expiry: int
     seconds_left: float
-    """Of the current period."""
+    """Number of seconds remaining in the current period."""
 
     def is_over(self, limit: int, previous: Entry | None, current_count: int) -> bool:
         return math.floor(_count_of(previous) * self.seconds_left / self.expiry + current_count) > limit
@@ -48,7 +48,7 @@ class _Window:
 
 
 class _Keys(base.TimestampedSlidingWindow):
-    """The layout of keys, which both storages share."""
+    """The key layout shared by the blocking and asyncio storage classes."""
 
     _prefix: bytes
 
@@ -67,7 +67,10 @@ class _Keys(base.TimestampedSlidingWindow):
 
 
 class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
-    """Keeps its counters below `limits/`, or below the option `prefix`. Each `key_prefix` has its own."""
+    """Rate limit storage in kv.
+
+    Counters are stored under the `prefix` option, which defaults to `limits/`. Each `key_prefix` has separate counters.
+    """
 
     STORAGE_SCHEME = ["kv"]  # noqa: RUF012
 
@@ -114,7 +117,8 @@ class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
         window = self._window(key, expiry)
         previous, current = window.keys
 
-        # It adds first, and takes the hit back if that was too much. A race may refuse too many, but admits no more.
+        # Increment first, and undo the increment if it exceeded the limit. A race may reject too many hits, but never
+        # admits too many.
         count = self._kv.increment(current, amount, ttl=2 * expiry)
         if not window.is_over(limit, self._kv.get(previous), count):
             return True
@@ -130,7 +134,7 @@ class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
 
 
 class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport):
-    """The same for asyncio, on the same keys."""
+    """The asyncio version of `Storage`. Both classes use the same keys."""
 
     STORAGE_SCHEME = ["async+kv"]  # noqa: RUF012
 
@@ -196,7 +200,7 @@ class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport
 def _prefix_of(prefix: str, key_prefix: str) -> bytes:
     if not key_prefix:
         return prefix.encode()
-    # Quoted, no folder lies within another, and none has a hash tag.
+    # Percent-encoding ensures that no folder is nested in another or contains a hash tag.
     return b"%s%s%s/" % (prefix.encode(), _FOLDER_MARK, quote(key_prefix, safe="").encode())
 
 
@@ -213,7 +217,7 @@ def _shortened(name: str) -> bytes:
 
 
 def _count_of(entry: Entry | None) -> int:
-    # A hit that is taken back after a `clear` leaves a negative number.
+    # A counter can be negative if an increment was undone after a `clear`.
     return 0 if entry is None else max(entry.number(), 0)
 
 

@@ -1,4 +1,4 @@
-"""The results of calls. Times that are left are seconds, and moments are in UTC."""
+"""Result types. Remaining times are in seconds, and timestamps are in UTC."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from kv_client.errors import HistoryLost, Invalid
 if TYPE_CHECKING:
     import typing_extensions
 
-    # Only checkers of types know that module, and `typing` has no defaults before Python 3.13.
+    # `typing.TypeVar` doesn't support defaults before Python 3.13. `typing_extensions` is only available to type
+    # checkers.
     _Revision = typing_extensions.TypeVar("_Revision", bound=int | None, covariant=True, default=int | Any)
 else:
     _Revision = TypeVar("_Revision", covariant=True)
@@ -24,15 +25,15 @@ class _HasValue:
     value: bytes
 
     def text(self) -> str:
-        """The value as UTF-8. Raises `Invalid` if it is none."""
+        """Decodes the value as UTF-8. Raises `Invalid` if it is not valid UTF-8."""
         try:
             return self.value.decode()
         except UnicodeDecodeError as error:
             raise Invalid("the value is no UTF-8; `value` has its bytes") from error
 
     def json(self) -> Any:
-        """The value, parsed as JSON. Raises `Invalid` if it is none."""
-        import json  # Programs that read no JSON start faster without it.
+        """Parses the value as JSON. Raises `Invalid` if it is not valid JSON."""
+        import json  # Imported lazily, so that programs that don't read JSON start faster.
 
         try:
             return json.loads(self.value)
@@ -40,7 +41,7 @@ class _HasValue:
             raise Invalid(f"the value is no JSON: {error}") from error
 
     def number(self) -> int:
-        """The value as the number of a counter. Raises `Invalid` if it is none."""
+        """Parses the value as a counter. Raises `Invalid` if it is not a 64-bit decimal integer."""
         if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", self.value) and -(2**63) <= int(self.value) < 2**63:
             return int(self.value)
         raise Invalid("the value is no whole number of 64 bits, written as in 17 or -5")
@@ -48,27 +49,27 @@ class _HasValue:
 
 @dataclass(frozen=True, slots=True)
 class Entry(_HasValue):
-    """The value of a key."""
+    """A key's value and revision."""
 
     revision: int
-    """The revision of the write. It grows with every change in the key's shard."""
+    """The revision of the key's last write. Revisions increase with every change in the key's shard."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyEntry(Entry):
-    """An entry with its key. The value is empty if only keys were asked for."""
+    """An entry together with its key. The value is empty if only keys were requested."""
 
     key: bytes
     ttl: float | None
-    """The seconds that the key has left; `None` if it lives for ever."""
+    """The key's remaining time to live in seconds, or `None` if it never expires."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt(Generic[_Revision]):
-    """The result of a write. It is a `Receipt[int]` if the call shows that the write is sync."""
+    """The result of a write. Its type is `Receipt[int]` if the call's arguments guarantee a sync write."""
 
     revision: _Revision
-    """The revision of the write: 0 for the delete of an absent key, and `None` for an async write."""
+    """The revision of the write. It is 0 for a delete of a missing key, and `None` for an async write."""
     durability: Durability
     _token: tuple[int, int, int] | None = field(repr=False)
     _previous: tuple[bytes, int] | None = field(repr=False)
@@ -76,9 +77,9 @@ class Receipt(Generic[_Revision]):
 
     @property
     def previous(self) -> Entry | None:
-        """The entry before a write with `return_previous`; `None` if the key was absent.
+        """The key's entry before a write with `return_previous`, or `None` if the key didn't exist.
 
-        Raises `HistoryLost` if the write was sent again so late that the shard had forgotten the entry.
+        Raises `HistoryLost` if the write was retried so late that the shard had already discarded the previous entry.
         """
         if self._knowledge == "not asked":
             raise Invalid("the write did not ask for the previous entry; add return_previous=True")
@@ -89,13 +90,13 @@ class Receipt(Generic[_Revision]):
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """The result of a count."""
+    """Aggregate statistics for a key range, as returned by `count`."""
 
     keys: int
     key_bytes: int
     value_bytes: int
     counters: int
-    """The number of values that are counters. `sum`, `min` and `max` are of these."""
+    """Number of values that are counters. `sum`, `min` and `max` are computed over these values."""
     sum: int
     min: int | None
     max: int | None
@@ -103,65 +104,68 @@ class Totals:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The place of a published message. The further messages of a batch follow it."""
+    """The position of a published message. For a batch, this is the first message, and the others follow it."""
 
     partition: int
     offset: int
     is_delayed: bool
-    """Whether it waits for its delay. It will get this offset or a higher one."""
+    """Whether the message is delayed. If so, its final offset will be `offset` or higher."""
     is_duplicate: bool
-    """Whether an earlier publish had the same id. This is the place of that one, and nothing new is stored."""
+    """Whether an earlier publish had the same id. If so, nothing was stored, and this is the earlier position."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The result of a transaction."""
+    """The result of a committed transaction."""
 
     revisions: list[int]
-    """The revision of each put and delete, in their order. Those of increments follow."""
+    """The revisions of the transaction's puts and deletes, in order, followed by those of its increments."""
     reads: list[Entry | None] | None
-    """The result of each get. `None` if the transaction was sent again, and the shard has forgotten its long reads."""
+    """The result of each get, in order.
+
+    This is `None` if the transaction was resent and its results were too large for the shard to retain.
+    """
     published: Published | None
 
 
 @dataclass(frozen=True, slots=True)
 class Message(_HasValue):
-    """A message of a topic."""
+    """A message stored in a topic."""
 
     key: bytes | None
     partition: int
     offset: int
     time: datetime | None
-    """When it was published, or a delayed one was due, by the publisher's clock."""
+    """When the message was published or, if it was delayed, when it became due, according to the publisher's clock."""
     reason: str | None
-    """Of a dead message: why its last attempt has failed."""
+    """For a dead message, the reason why its last attempt failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DelayedMessage(_HasValue):
-    """A message that is not due yet, and so has no offset."""
+    """A delayed message that is not due yet, and therefore has no offset."""
 
     key: bytes | None
     partition: int
     due_in: float
-    """The seconds that are left of its delay."""
+    """Number of seconds until the message is due."""
 
 
 @dataclass(frozen=True, slots=True)
 class Worked:
-    """The numbers of a worker's jobs, by their ends."""
+    """A worker's job counts by outcome."""
 
     done: int
     failed: int
     released: int
-    """Those that were given back at the stop."""
+    """Number of jobs that were released when the worker stopped."""
     lost: int
-    """Those that the group has taken back, or whose result may not have reached it."""
+    """Number of jobs that the group took back, or whose result may not have reached the group."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """Tells a subscriber that the next messages of a partition are gone."""
+    """A notification to a subscriber that the next `count` messages of a partition are no longer stored."""
 
     partition: int
     count: int
@@ -169,31 +173,31 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """The numbers of stored messages that a group has not settled."""
+    """Counts of the stored messages that a consumer group has not yet settled."""
 
     name: str
     waiting: int
-    """Those that were never delivered."""
+    """Number of messages that have never been delivered to the group."""
     pending: int
-    """Those that a consumer has, or that wait for another attempt."""
+    """Number of messages that are held by a consumer or waiting for a retry."""
     dead: int
-    """Those that have used up their attempts."""
+    """Number of messages that have used up all their attempts."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionStatus:
-    """The state of a partition."""
+    """The status of one partition of a topic."""
 
     first: int
     """The offset of the oldest stored message."""
     next: int
-    """The offset of the next message."""
+    """The offset that the next message will get."""
     messages: int
     bytes: int
     dropped: int
-    """The number of messages that age or a limit has dropped."""
+    """Number of messages that were dropped because of their age or a limit."""
     delayed: int
-    """The number of delayed messages that are not due yet. They do not count in `messages`."""
+    """Number of delayed messages that are not due yet. They are not included in `messages`."""
     delayed_bytes: int
     oldest: datetime | None
     groups: dict[str, GroupStatus]
@@ -201,55 +205,55 @@ class PartitionStatus:
 
 @dataclass(frozen=True, slots=True)
 class TopicStatus:
-    """The state of a topic. Its numbers are read one after the other, and not at one moment."""
+    """The status of a topic. The counts are read one after another, so they don't form a consistent snapshot."""
 
     name: str
     options: TopicOptions
     partitions: list[PartitionStatus]
     groups: dict[str, GroupStatus]
-    """Each group by its name, over all partitions."""
+    """The status of each consumer group, summed over all partitions and keyed by group name."""
 
     @property
     def messages(self) -> int:
-        """The number of stored messages."""
+        """Number of stored messages in all partitions."""
         return sum(partition.messages for partition in self.partitions)
 
     @property
     def delayed(self) -> int:
-        """The number of delayed messages that are not due yet."""
+        """Number of delayed messages in all partitions that are not due yet."""
         return sum(partition.delayed for partition in self.partitions)
 
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """The description of a blob."""
+    """A blob's metadata."""
 
     name: str
     size: int
     sha256: bytes
     modified: datetime
-    """The time of its commit, by the writer's clock."""
+    """When the blob was committed, according to the writer's clock."""
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """The result of a collection of garbage."""
+    """The result of garbage collection in a blob bucket."""
 
     pieces: int
     uploads: int
-    """The uploads that it has removed completely."""
+    """Number of uploads that were removed completely."""
     waiting: int
-    """The uploads that it has left for later, because their lease or their grace time still runs."""
+    """Number of uploads left for a later run, because their lease or grace period has not expired or a disk is full."""
 
 
-# The native module gives results as tuples. These functions make the classes that need more than their fields.
+# The native module returns results as tuples. These functions build the result types whose fields need conversion.
 
 _TIMESTAMP_MAX = 253_402_300_799.0
 
 
 def moment_of(timestamp: float) -> datetime:
-    # A writer may have named any time, and `datetime` ends with the year 9999.
+    # A writer can supply any timestamp, but `datetime` only supports years up to 9999.
     return datetime.fromtimestamp(min(timestamp, _TIMESTAMP_MAX), UTC)
 
 

@@ -1,4 +1,4 @@
-"""The steps of transactions, which are the same for both kinds of client."""
+"""Transaction builders, shared by the blocking and asyncio clients."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 
 class Writes(ABC):
-    """The steps that both a `Transaction` and the `Txn` of a function have. Each returns the same object."""
+    """The operations common to `Transaction` and `Txn`. Each method returns `self`, so calls can be chained."""
 
     @abstractmethod
     def _add(self, step: Step) -> Self: ...
 
     def put(self, key: Data, value: Data, *, ttl: Time | None = None, keep_ttl: bool = False) -> Self:
-        """Writes a key. Without `ttl` or `keep_ttl` it becomes permanent."""
+        """Sets the value of a key. With neither `ttl` nor `keep_ttl`, the key becomes permanent."""
         return self._add(Step.put(key, value, ttl=ttl, keep_ttl=keep_ttl))
 
     def delete(self, key: Data) -> Self:
@@ -27,30 +27,36 @@ class Writes(ABC):
         return self._add(Step.delete(key))
 
     def increment(self, key: Data, by: int = 1) -> Self:
-        """Adds to a counter without reading it. A value that is no number fails the whole transaction."""
+        """Adds `by` to a counter without reading it. If the value is not a number, the whole transaction fails."""
         return self._add(Step.increment(key, by))
 
     def fence(self, guard: _sync.Guard | aio.Guard) -> Self:
-        """Requires that the guard still holds its lock. The store checks that, so a former holder can't write."""
+        """Requires that `guard` still holds its lock. The store checks this, so a former holder cannot write."""
         return self._add(Step.fence(_native_of(guard)))
 
     def publish(self, topic: _sync.Topic | aio.Topic | str, value: Data, *, key: Data | None = None) -> Self:
-        """Publishes a message. A transaction publishes to one partition, and then acknowledges nothing."""
+        """Publishes a message as part of the transaction.
+
+        A transaction can publish to only one partition, and cannot both publish and acknowledge messages.
+        """
         name: Any = getattr(topic, "name", topic)
         return self._add(Step.publish(name, value, key))
 
     def ack(self, delivery: _sync.Delivery | aio.Delivery) -> Self:
-        """Acknowledges a delivery, or fails with `Conflict`. So the writes happen once for each message."""
+        """Acknowledges a delivery as part of the transaction, so that the writes are applied once per message.
+
+        If the delivery can no longer be acknowledged, the transaction fails with `Conflict`.
+        """
         step = Step.ack(_native_of(delivery))
         delivery._note_settled()
         return self._add(step)
 
 
 class Transaction(Writes):
-    """Requirements, reads and writes for `Client.transact`, which runs them at one moment or not at all.
+    """A set of requirements, reads and writes that `Client.transact` executes atomically.
 
-    A transaction has at most 128 keys and 2 MiB, and writes each key at most once. It is fastest if all its keys have
-    one hash tag, as in `{user7}.name` and `{user7}.mail`.
+    A transaction is limited to 128 keys and 2 MiB, and can write each key at most once. It is fastest if all its keys
+    share a hash tag, for example `{user7}.name` and `{user7}.mail`.
     """
 
     def __init__(self) -> None:
@@ -61,18 +67,18 @@ class Transaction(Writes):
         return self
 
     def require(self, key: Data, revision: int) -> Self:
-        """Requires that the key is at this revision."""
+        """Makes the transaction conditional on `key` having the given revision."""
         return self._add(Step.require(key, revision))
 
     def require_absent(self, key: Data) -> Self:
-        """Requires that the key is absent."""
+        """Makes the transaction conditional on `key` not existing."""
         return self.require(key, 0)
 
     def get(self, key: Data) -> Self:
-        """Reads a key as it is before the transaction's writes. The result is in `Committed.reads`."""
+        """Reads a key as it was before the transaction's writes. The result is returned in `Committed.reads`."""
         return self._add(Step.get(key))
 
 
 def _native_of(wrapper: object) -> Any:
-    # The native module raises the `TypeError` for any other object.
+    # Pass any other object through, so that the native module raises the `TypeError`.
     return getattr(wrapper, "_native", wrapper)

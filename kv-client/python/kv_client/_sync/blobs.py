@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/blobs.py.
-"""Blobs: values of any size."""
+"""Blob storage, for values of any size."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from kv_client.arguments import ANY_REVISION, Condition, Data, Time, native_cond
 from kv_client.errors import Invalid, KvError
 from kv_client.results import Blob, Collected, blob_of
 
-# Smaller writes are joined, and larger ones divided.
+# Size of the chunks passed to the native upload. Smaller writes are coalesced, and larger writes are split.
 _CHUNK_BYTES = 512 * 1024
 
 
 class Download(Stream[bytes]):
-    """The chunks of a blob. A read of the whole blob checks its SHA-256.
+    """An iterator over the chunks of a blob. Reading the whole blob verifies its SHA-256 checksum.
 
-    Raises `Conflict` if the blob was replaced or deleted, and the grace time is over. Any error ends the download.
+    Raises `Conflict` if the blob was replaced or deleted and the grace period has expired. A download cannot continue
+    after an error.
     """
 
     def __init__(self, native: _native.Stream, blob: Blob) -> None:
@@ -28,11 +29,14 @@ class Download(Stream[bytes]):
         self.blob = blob
 
     def readall(self) -> bytes:
-        """All bytes that are left. If it is interrupted, it closes the download, since its chunks are gone."""
+        """Reads and returns all remaining bytes.
+
+        If the call is interrupted, the download is closed, because the chunks read so far are lost.
+        """
         try:
             return b"".join([chunk for chunk in self])
         except KvError:
-            # Each further read raises it again.
+            # There is no need to close the download: every later read raises the same error.
             raise
         except BaseException:
             self.close()
@@ -40,7 +44,10 @@ class Download(Stream[bytes]):
 
 
 class Upload:
-    """A blob that is being written. Only `commit` makes it visible; any other end leaves the old blob."""
+    """A blob upload in progress.
+
+    The new blob becomes visible only on `commit`. If the upload ends in any other way, the old blob is left unchanged.
+    """
 
     def __init__(self, native: _native.Upload) -> None:
         self._native = native
@@ -48,7 +55,7 @@ class Upload:
         self._is_ended = False
 
     def write(self, data: Data) -> None:
-        """Appends bytes. A write that fails or is cancelled aborts the upload."""
+        """Appends data to the blob. If the write fails or is cancelled, the upload is aborted."""
         self._check_is_open()
         try:
             view = _view_of(data)
@@ -61,7 +68,11 @@ class Upload:
             raise
 
     def commit(self) -> Blob:
-        """Makes the blob visible. After `OutcomeUnknown`, compare the `sha256` of `Bucket.head`."""
+        """Completes the upload and makes the blob visible.
+
+        If this raises `OutcomeUnknown`, check the `sha256` returned by `Bucket.head` to see whether the commit
+        succeeded.
+        """
         self._check_is_open()
         try:
             if self._unsent:
@@ -71,7 +82,7 @@ class Upload:
             self.abort()
 
     def abort(self) -> None:
-        """Gives the upload up, unless it is committed. Its pieces become garbage."""
+        """Aborts the upload, unless it was already committed. The uploaded pieces are left for garbage collection."""
         self._is_ended = True
         self._native.abort()
 
@@ -94,7 +105,10 @@ class Upload:
 
 
 class Bucket:
-    """A bucket of blobs. It needs no creation. Its reads are linearizable, and its writes sync."""
+    """A named collection of blobs.
+
+    A bucket doesn't need to be created before use. Reads are linearizable, and writes use sync durability.
+    """
 
     def __init__(self, client: _native.Client, name: str, grace: Time | None) -> None:
         self._client = client
@@ -104,9 +118,10 @@ class Bucket:
     def put(
         self, name: str, source: Source, *, if_absent: bool = False, if_revision: Condition = ANY_REVISION
     ) -> Blob:
-        """Writes a blob from bytes, a binary file or an iterable of chunks, in bounded memory.
+        """Writes a blob from bytes, a binary file or an iterable of chunks, using a bounded amount of memory.
 
-        Readers see the old blob until the new one is whole. If the source raises an error, the old one stays.
+        Readers see the old blob until the new one is complete. If `source` raises an exception, the old blob is left
+        unchanged.
         """
         with self.upload(name, if_absent=if_absent, if_revision=if_revision) as upload:
             for chunk in chunks_of(source):
@@ -114,30 +129,36 @@ class Bucket:
             return upload.commit()
 
     def upload(self, name: str, *, if_absent: bool = False, if_revision: Condition = ANY_REVISION) -> Upload:
-        """Begins a blob whose bytes the caller writes bit by bit."""
+        """Starts an upload, to which the caller writes the blob's content incrementally."""
         revision = native_condition(if_revision)
         return Upload(_native.Upload(self._client, self._bucket, name, if_absent=if_absent, if_revision=revision))
 
     def get(self, name: str, *, start: int = 0, end: int | None = None) -> Download | None:
-        """Opens a blob, or its bytes from `start` to before `end`. Returns `None` if it is absent."""
+        """Opens a blob for reading, or returns `None` if it doesn't exist.
+
+        `start` (inclusive) and `end` (exclusive) select a byte range.
+        """
         found = run(_native.get_blob(self._client, self._bucket, name, start=start, end=end))
         return None if found is None else Download(found[1], blob_of(found[0]))
 
     def head(self, name: str) -> Blob | None:
-        """Describes a blob. Returns `None` if it is absent."""
+        """Returns a blob's metadata, or `None` if the blob doesn't exist."""
         found = run(_native.head_blob(self._client, self._bucket, name))
         return None if found is None else blob_of(found)
 
     def list(self, prefix: str = "") -> Stream[Blob]:
-        """The blobs whose names begin with a prefix, in byte order."""
+        """Iterates over the blobs whose names start with `prefix`, in byte order."""
         return Stream(_native.list_blobs(self._client, self._bucket, prefix), blob_of)
 
     def delete(self, name: str, *, if_revision: Condition = ANY_REVISION) -> bool:
-        """Deletes a blob, and says whether it has existed."""
+        """Deletes a blob and returns whether it existed."""
         return run(_native.delete_blob(self._client, self._bucket, name, native_condition(if_revision)))
 
     def collect_garbage(self, *, deep: bool = False) -> Collected:
-        """Deletes the pieces whose grace time is over. `deep` also finds those that an interrupted restore has left."""
+        """Deletes unused blob pieces whose grace period has expired.
+
+        With `deep`, also finds pieces left behind by an interrupted restore.
+        """
         return Collected(*run(_native.collect_garbage(self._client, self._bucket, deep=deep)))
 
     def __repr__(self) -> str:

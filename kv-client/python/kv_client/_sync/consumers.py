@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/consumers.py.
-"""Groups, whose consumers share the messages of a topic."""
+"""Consumer groups, which distribute a topic's messages among their consumers."""
 
 from __future__ import annotations
 
@@ -21,77 +21,88 @@ from kv_client.arguments import Start, Time, listed, native_start
 from kv_client.errors import Invalid, KvError, Timeout
 from kv_client.results import Message, message_fields
 
-# The pause of a loop after a claim that has failed.
+# Delay before a consumer loop retries a failed claim.
 _PAUSE_SECS = 0.5
-# A loop warns once it has waited so long beside an unsettled job.
+# How long a consumer loop waits for a message while it holds an unsettled job before it emits a warning.
 _WARNING_SECS = 1
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Delivery(Message):
-    """A message that one consumer has. Unless it is acknowledged, it is delivered again.
+    """A message delivered to a consumer. The message is redelivered unless it is acknowledged.
 
-    A thread of the client keeps it from other consumers, also while Python holds the GIL. `Consumer` says for how long.
-    Its calls raise `Conflict` if they come too late.
+    A background thread keeps the message hidden from other consumers, even while Python code holds the GIL. See
+    `Consumer` for how long this lasts. The methods raise `Conflict` if they are called too late, when this consumer no
+    longer holds the message.
     """
 
     attempts: int
-    """The number of the message's deliveries to this group, from 1."""
+    """Number of times the message has been delivered to this group, starting at 1."""
     id: str
-    """Its name for the calls of `Group`, also in another process."""
+    """The delivery's id, which can be passed to the methods of `Group`, even in another process."""
     _native: _native.Delivery = field(repr=False, compare=False)
 
     def ack(self) -> None:
-        """Settles the message for this group."""
+        """Acknowledges the message, so that it is not delivered to this group again."""
         run(self._native.settle("ack", 0))
         self._note_settled()
 
     def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
-        """Reports a failed attempt. The message comes again after the topic's backoff, or after `retry_after`.
+        """Reports that this attempt failed. The message is redelivered after the topic's backoff or `retry_after`.
 
-        After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
+        If this was the last allowed attempt, or if `dead` is true, the message is marked dead instead. `Group.dead`
+        lists dead messages with their failure reasons.
         """
         run(self._native.fail((text_of(reason), retry_after, dead)))
         self._note_settled()
 
     def retry_after(self, pause: Time) -> None:
-        """Gives the message back, for another attempt after this pause."""
+        """Returns the message to the group, to be retried after the delay `pause`."""
         run(self._native.settle("retry_after", pause))
         self._note_settled()
 
     def release(self) -> None:
-        """Gives the message back untried. It is due at once, and this delivery counts as no attempt."""
+        """Returns the message to the group for immediate redelivery. This delivery doesn't count as an attempt."""
         run(self._native.settle("release", 0))
         self._note_settled()
 
     def extend(self, time: Time) -> None:
-        """Keeps the message for this time from now.
+        """Keeps the message hidden from other consumers for `time`, measured from now.
 
-        The caller takes over by this: the client extends and releases it no more, also if this call fails.
+        This makes the caller responsible for the delivery: the client no longer extends or releases it automatically,
+        even if this call fails.
         """
         run(self._native.settle("extend", time))
 
     def _note_settled(self) -> None:
-        """Only the job of a worker needs to know."""
+        """Hook that is called when the delivery is settled. Only `Job` needs to record this."""
 
 
 def hand_out(native: _native.Delivery) -> Delivery:
-    """Gives a delivery to the application. Until then, dropping it gives it back without the loss of an attempt."""
+    """Wraps a native delivery and marks it as handed to the application.
+
+    Before this call, dropping the native delivery releases the message without using up an attempt.
+    """
     message, attempts, name = native.hand_out()
     return Delivery(*message_fields(message), attempts, name, native)
 
 
 class Consumer:
-    """An iterator over deliveries. It claims messages only when it is asked for one.
+    """An iterator over a consumer group's deliveries. It claims messages only when the application requests one.
 
-    A delivery stays hidden until it is settled, Python frees it, its client closes, or `hold` ends. An unsettled one
-    then comes again within the visibility time. A clean stop costs it no attempt. A `for` loop waits out outages.
-    The loop's variable keeps a skipped delivery alive, so a loop that waits beside one gives a `RuntimeWarning`.
+    A delivered message stays hidden from other consumers until the delivery is settled (for example with `ack` or
+    `fail`) or garbage collected, the client is closed, or `hold` expires. An unsettled message is then redelivered
+    within the visibility timeout. A clean shutdown doesn't use up an attempt.
 
-    Other threads can finish their deliveries after this consumer has closed. An exception that closes it gives up only
-    the delivery in hand: that of the loop's last turn, or after a failure that of the caller's last `next`.
+    A `for` loop keeps retrying during outages. The loop variable keeps a skipped delivery alive, so a loop that waits
+    for the next message while holding an unsettled delivery emits a `RuntimeWarning`.
 
-    It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
+    Other threads can still finish their deliveries after the consumer is closed. If an exception closes the consumer,
+    only the current delivery is abandoned. That is the delivery of the loop's last iteration or, if the exception is a
+    failure rather than a request to stop, the one returned by the caller's last `next` call.
+
+    Reading can continue after an error whose `may_pass` is true. Cancelling a read neither loses a message nor uses up
+    an attempt.
     """
 
     def __init__(self, native: _native.Consumer, group: Group, batch: int, visibility: Time) -> None:
@@ -101,15 +112,18 @@ class Consumer:
         self._visibility = visibility
         self._unread: deque[_native.Delivery] = deque()
         self._latest: deque[_native.Custody] = deque()
-        # By the hash of the caller, and the delivery's id. A task itself could keep its delivery alive.
+        # Keyed by the caller's hash and the delivery id. A reference to the task itself could keep its delivery alive.
         self._handed_out: WeakValueDictionary[tuple[int, str], _native.Delivery] = WeakValueDictionary()
-        # The hash of the last read's caller, with its delivery, unless that read was a `claim`.
+        # The delivery returned by the last read, keyed by the caller's hash. Empty if that read was a `claim`.
         self._in_hand: dict[int, _native.Custody] = {}
         self._has_warned = False
         self._is_closed = False
 
     def next(self, timeout: Time | None = None) -> Delivery | None:
-        """The next delivery; `None` once the consumer is closed. Raises `Timeout` if none comes in time."""
+        """Returns the next delivery, or `None` once the consumer is closed.
+
+        Raises `Timeout` if no message arrives within `timeout`.
+        """
         self._begin_read()
         while not (taken := self._take(1)):
             has_claimed = self._claim(self._batch, timeout)
@@ -122,7 +136,7 @@ class Consumer:
         return self._track(taken)[0]
 
     def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
-        """Up to `count` deliveries, at most 128. The list is empty if none comes within `wait`."""
+        """Claims up to `count` messages (at most 128). Returns an empty list if none arrives within `wait`."""
         if self._is_closed:
             raise Invalid("the consumer is closed; make a new one")
         self._begin_read()
@@ -153,23 +167,23 @@ class Consumer:
         taken: list[Delivery] = []
         with suppress(IndexError):
             while len(taken) < count:
-                # One may have gone to another consumer while it has waited here.
+                # A buffered message may have been redelivered to another consumer in the meantime.
                 if (native := self._unread.popleft()).is_kept:
                     taken.append(hand_out(native))
         return taken
 
     def close(self) -> None:
-        """Ends a wait at once, and gives back the messages that it has not handed out."""
+        """Closes the consumer, interrupts any waiting read, and releases messages that were claimed but not read."""
         self._close(sys.exception())
 
     def _close(self, error: BaseException | None) -> None:
-        # A variable or the traceback would hide the failed delivery until the end of its `hold`.
+        # Otherwise a reference from a variable or the traceback would hide the failed delivery until `hold` expires.
         if is_failure(error) and (failed := self._in_hand.get(hash(caller()))):
             failed.leave()
         self._in_hand = {}
 
         for custody in self._custodies():
-            # After a generator, only the close of the client can tell a stop from a crash.
+            # When a generator is closed, we can't distinguish a clean stop from a crash until the client is closed.
             if error is None or is_generator_closed(error):
                 custody.close(is_clean=error is None)
             else:
@@ -185,7 +199,7 @@ class Consumer:
     def _custodies(self) -> Iterator[_native.Custody]:
         yield from _drained(self._latest)
 
-        # The deliveries may belong to the parent of a fork.
+        # In a forked child, the deliveries may belong to the parent process.
         with suppress(Invalid):
             yield from [native.custody() for weak in self._handed_out.valuerefs() if (native := weak())]
 
@@ -209,14 +223,15 @@ class Consumer:
         return delivery
 
     def _wait_beside_unsettled(self) -> None:
-        """Begins the wait of a loop, and warns if the loop may be waiting for a job that it hides itself."""
+        """Does the first part of a loop's wait, and warns if the loop may be waiting for a job that it still holds."""
         if self._unread or self._has_warned or not self._handed_out:
             return
         self._begin_read()
         if self._claim(self._batch, _WARNING_SECS) or self._is_closed:
             return
 
-        # Only the cluster knows whether a transaction, a `Group` or another process has settled them.
+        # The deliveries may have been settled by a transaction, a `Group` or another process, so check with the
+        # cluster.
         ids = self._kept_by_caller()
         if ids and len(self._group.extend(ids, self._visibility)) < len(ids):
             self._has_warned = True
@@ -241,7 +256,10 @@ class Consumer:
 
 
 class _Loop:
-    """One `for` statement over a consumer. It keeps the delivery of its turn, whatever becomes of the variable."""
+    """The iterator for one `for` loop over a consumer.
+
+    It keeps the current iteration's delivery alive, even if the loop variable is reassigned or deleted.
+    """
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
@@ -262,15 +280,16 @@ class _Loop:
         return self._delivery
 
     def __del__(self) -> None:
-        # Only the statement refers to this object, so this is the moment of a `break`, a `return` or an exception.
+        # Only the `for` statement references this object, so this runs on a `break`, a `return` or an exception.
         if self._custody is not None:
             self._custody.leave()
 
 
 class Group:
-    """A group of a topic. Its calls raise `NotFound` without the topic or the group.
+    """A handle to a topic's consumer group. Its methods raise `NotFound` if the topic or group doesn't exist.
 
-    Those that settle take many deliveries, or their ids, and return the ids for which they come too late.
+    The methods that settle messages accept several deliveries or delivery ids, and return the ids of the deliveries for
+    which the call came too late.
     """
 
     def __init__(self, client: _native.Client, topic: str, name: str) -> None:
@@ -279,7 +298,7 @@ class Group:
         self.name = name
 
     def ack(self, deliveries: Iterable[Delivery | str]) -> list[str]:
-        """As `Delivery.ack`."""
+        """Acknowledges several deliveries, like `Delivery.ack`. Returns the ids for which it was too late."""
         return self._settle(_native.settle, deliveries, "ack", 0)
 
     def fail(
@@ -290,16 +309,16 @@ class Group:
         retry_after: Time | None = None,
         dead: bool = False,
     ) -> list[str]:
-        """As `Delivery.fail`."""
+        """Fails several deliveries, like `Delivery.fail`. Returns the ids for which it was too late."""
         failure = (text_of(reason), retry_after, dead)
         return self._settle(_native.fail, deliveries, failure)
 
     def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
-        """As `Delivery.retry_after`."""
+        """Schedules retries, like `Delivery.retry_after`. Returns the delivery ids for which it was too late."""
         return self._settle(_native.settle, deliveries, "retry_after", pause)
 
     def release(self, deliveries: Iterable[Delivery | str]) -> list[str]:
-        """As `Delivery.release`."""
+        """Releases several deliveries, like `Delivery.release`. Returns the ids for which it was too late."""
         return self._settle(_native.settle, deliveries, "release", 0)
 
     def _settle(
@@ -311,7 +330,7 @@ class Group:
         return late
 
     def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
-        """As `Delivery.extend`."""
+        """Extends several deliveries, like `Delivery.extend`. Returns the ids for which it was too late."""
         deliveries = listed(deliveries)
         call = _native.settle(self._client, self._names, _ids_of(deliveries), "extend", time)
         for delivery in deliveries:
@@ -320,48 +339,61 @@ class Group:
         return run(call)
 
     def add(self) -> bool:
-        """Adds the group, and says whether it is new. From now on a queue keeps its messages for it."""
+        """Adds the group to the topic and returns whether it is new.
+
+        If the topic is a queue, it retains its messages for this group from now on.
+        """
         return run(_native.add_group(self._client, self._names))
 
     def remove(self) -> bool:
-        """Removes the group, and says whether it has existed. Stop its consumers first: they would add it again."""
+        """Removes the group from the topic and returns whether it existed.
+
+        Stop the group's consumers first, or they will add the group again.
+        """
         return run(_native.remove_group(self._client, self._names))
 
     def rewind(self, start: Start) -> int:
-        """Lets the group begin again at an earlier place, and returns the number of messages that it gets again."""
+        """Moves the group back to an earlier position and returns the number of messages that will be redelivered."""
         return run(_native.rewind(self._client, self._names, native_start(start)))
 
     def skip(self, to: Start) -> int:
-        """Settles its messages before a place unprocessed, and returns their number. `"now"` skips the whole backlog.
+        """Settles the group's messages before position `to` without processing them, and returns how many were skipped.
 
-        Dead messages stay, as do those that a consumer has. After `OutcomeUnknown`, call it again.
+        `"now"` skips the whole backlog. Dead messages and messages held by a consumer are not affected. If this raises
+        `OutcomeUnknown`, call it again.
         """
         return run(_native.skip(self._client, self._names, native_start(to)))
 
     def dead(self) -> Stream[Message]:
-        """Its dead messages, each with the `reason` of its last failure."""
+        """Iterates over the group's dead messages. Each message's `reason` describes its last failure."""
         messages = run(_native.dead(self._client, self._names))
         return Stream(messages, lambda found: Message(*message_fields(found)))
 
     def retry_dead(self) -> int:
-        """Gives its dead messages new attempts, and returns their number."""
+        """Requeues the group's dead messages for new attempts, and returns how many were requeued.
+
+        A message stays dead if its partition already has 1,024 pending messages.
+        """
         return run(_native.tend_dead(self._client, self._names, retries=True, only=None))
 
     def discard_dead(self) -> int:
-        """Settles its dead messages, and returns their number."""
+        """Discards all of the group's dead messages by settling them, and returns how many were discarded."""
         return run(_native.tend_dead(self._client, self._names, retries=False, only=None))
 
     def retry_message(self, partition: int, offset: int) -> bool:
-        """Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others are pending."""
+        """Requeues one dead message for new attempts.
+
+        Returns `False` if the message is not dead, or if its partition already has 1,024 pending messages.
+        """
         return run(_native.tend_dead(self._client, self._names, retries=True, only=(partition, offset))) > 0
 
     def discard_message(self, partition: int, offset: int) -> bool:
-        """Settles one dead message. Returns false if it is not dead."""
+        """Discards one dead message by settling it. Returns `False` if the message is not dead."""
         return run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
 def _drained(custodies: deque[_native.Custody]) -> Iterator[_native.Custody]:
-    # Threads may share a consumer.
+    # Several threads may share a consumer, so the deque can become empty at any time.
     with suppress(IndexError):
         while True:
             yield custodies.popleft()
@@ -372,5 +404,5 @@ def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:
 
 
 def text_of(reason: object) -> str:
-    # The text of an exception may hold anything, and the report of a failure must not fail by it.
+    # An exception message can contain anything, and must not cause the failure report itself to fail.
     return str(reason)[:1_000].encode(errors="backslashreplace").decode()

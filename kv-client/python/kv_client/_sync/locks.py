@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/locks.py.
-"""Locks and elections."""
+"""Distributed locks and leader elections."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ from kv_client.results import Entry, entry_of
 
 
 class Guard:
-    """A lock that is held. A thread of the client renews it, also while Python holds the GIL.
+    """An acquired lock. A background thread renews it, even while Python code holds the GIL.
 
-    A lock alone is advice: its holder may be paused until it has gone to another. With `Transaction.fence` the store
-    refuses the writes of such a holder. If the guard and its `Lock` are collected, it releases the lock and warns.
+    The lock alone is only advisory: its holder may be paused for so long that someone else acquires the lock. Use
+    `Transaction.fence` to make the store reject writes from such a former holder.
+
+    If both the guard and its `Lock` are garbage collected, the lock is released and a warning is emitted.
     """
 
     def __init__(self, native: _native.Guard) -> None:
@@ -31,27 +33,27 @@ class Guard:
 
     @property
     def name(self) -> bytes:
-        """The lock's name, which is its key."""
+        """The lock's name, which is also the key under which it is stored."""
         return self._native.name
 
     @property
     def token(self) -> int:
-        """The fencing token. Each later holder of this lock has a greater one."""
+        """The fencing token. Every later holder of this lock gets a greater token."""
         return self._native.token
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lock is lost or released. It is lost when no renewal has succeeded for its time to live."""
+        """Whether the lock was lost or released. A lock is lost if no renewal succeeds within its time to live."""
         return self._native.is_lost
 
     def wait_lost(self, timeout: Time | None = None) -> bool:
-        """Waits until the lock is lost or released, and says whether that has happened in time."""
+        """Waits until the lock is lost or released. Returns `False` if `timeout` expires first."""
         return run(self._native.wait_lost(timeout))
 
     def release(self) -> None:
-        """Releases the lock. Raises `Conflict` if it was lost before. A second call does nothing.
+        """Releases the lock. Raises `Conflict` if the lock was already lost. Calling this again has no effect.
 
-        After any error the renewals end too, so the lock is free after its time to live.
+        Renewal stops even if the call fails, so the lock then expires after its time to live.
         """
         self._hold.release()
 
@@ -60,14 +62,14 @@ class Guard:
 
 
 class _Hold:
-    """One acquisition, which lasts while its `Guard` or its `Lock` is alive."""
+    """One acquisition of a lock. It lasts as long as its `Guard` or its `Lock` is alive."""
 
     def __init__(self, guard: Guard) -> None:
         self._native = guard._native
         self.guard = ref(guard)
         self.is_released = False
         self.is_released_by_another = False
-        # When its `acquire` began.
+        # Monotonic time at which the `acquire` call started.
         self.began = 0.0
 
     def release(self) -> None:
@@ -80,7 +82,7 @@ class _Hold:
         try:
             return not self._native.is_lost
         except Invalid:
-            # The parent of a fork holds it.
+            # This is a forked child, and the lock belongs to the parent process.
             return False
 
     def __del__(self) -> None:
@@ -90,9 +92,10 @@ class _Hold:
 
 
 class Lock:
-    """A contender for a lock. A `with` block takes the lock and releases it, as do `acquire` and `release`.
+    """A handle for acquiring a distributed lock. Use it in a `with` block, or call `acquire` and `release`.
 
-    Leaving the block raises `Conflict` if the lock was lost meanwhile, unless the block has raised an error itself.
+    Leaving the block raises `Conflict` if the lock was lost in the meantime, unless the block itself raised an
+    exception.
     """
 
     def __init__(
@@ -103,12 +106,13 @@ class Lock:
         self._ttl = ttl
         self._wait = wait
         self._value = value
-        # Several callers may share this object, and one may enter before another has noticed its loss.
+        # Acquisitions by caller. Several callers may share this object, and one may acquire the lock before another
+        # notices that it lost the lock.
         self._holds: dict[object, _Hold] = {}
         self._in_blocks: list[object] = []
-        # When each caller's last `acquire` has failed, or a task's lock has gone to another.
+        # For each caller, when its last `acquire` failed or, for a task, when its lock passed to another caller.
         self._losses: WeakKeyDictionary[object, float] = WeakKeyDictionary()
-        # Whether the application holds the lock through this object, as in `threading`, and not through its guards.
+        # Whether the application holds the lock through this object, as in `threading`, rather than through guards.
         self._is_used_as_holder = False
 
     @overload
@@ -122,10 +126,11 @@ class Lock:
     def acquire(
         self, blocking: bool = True, timeout: Time | None = None, *, blocking_timeout: Time | None = None
     ) -> Guard | Literal[False]:
-        """Takes the lock, and holds it until `release`. It is not reentrant.
+        """Acquires the lock and holds it until `release` is called. The lock is not reentrant.
 
-        With `blocking=False` or a `timeout`, it returns false if another holds the lock, as in `threading`. Otherwise
-        it raises `Conflict` at the end of the lock's own `wait`. `blocking_timeout` is redis-py's name for `timeout`.
+        With `blocking=False` or a `timeout`, returns `False` if someone else holds the lock, as in `threading`.
+        Otherwise, raises `Conflict` when the lock's own `wait` time expires. `blocking_timeout` is an alias of
+        `timeout`, for compatibility with redis-py.
         """
         if not isinstance(blocking, bool):
             raise TypeError("blocking is True or False; give a time as timeout=")
@@ -148,7 +153,7 @@ class Lock:
         for owner, earlier in self._holds.copy().items():
             if earlier.is_released and owner not in self._in_blocks:
                 self._holds.pop(owner, None)
-                # A pool's thread serves many callers, so its next release may be rightful.
+                # This applies only to tasks. A pool thread serves many callers, so its next release may be legitimate.
                 if earlier.is_released_by_another and RUNS_COROUTINES:
                     self._losses[owner] = time.monotonic()
         self._holds[caller()] = guard._hold
@@ -168,7 +173,10 @@ class Lock:
         return guard
 
     def _avoid_own_guard(self) -> None:
-        """A caller that has dropped its guard in order to release the lock must not wait for itself."""
+        """Warns that the caller already holds the lock, and releases the lock if the caller dropped its guard.
+
+        A caller that dropped the guard in order to release the lock would otherwise wait for itself.
+        """
         is_dropped = caller() in self._holds and self._holds[caller()].guard() is None
         if not is_dropped or self._is_used_as_holder or caller() in self._in_blocks:
             warn(f"the caller waits for the lock {self._name!r}, which it has acquired itself; call release() first")
@@ -179,19 +187,20 @@ class Lock:
             self._holds[caller()].release()
 
     def release(self) -> None:
-        """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it.
+        """Releases the lock. Raises `Conflict` if it was lost, or `Invalid` if it wasn't acquired through this object.
 
-        As in `threading`, a thread or task may release what another has acquired. So call this only after a successful
-        `acquire`, or release the `Guard`, which never frees another holder's lock.
+        As in `threading`, one thread or task may release a lock that another acquired. Therefore, call this only after
+        a successful `acquire`, or use `Guard.release`, which never releases another holder's lock.
 
-        A caller whose own `acquire` has failed gets `Invalid` while the holder is inside a `with` block. A task or the
-        main thread also gets it for the holder that it has lost against. Other threads don't, as they may serve a pool.
+        If the caller's own `acquire` failed, this raises `Invalid` while the holder is inside a `with` block. In a task
+        or the main thread, it also raises `Invalid` if the lock is still with the holder that made that `acquire` fail.
+        Other threads are exempt from this second check, because they may belong to a thread pool.
 
-        If it fails in an outage, don't repeat it. The renewals have ended, so the lock is free after its `ttl`.
+        If the call fails during an outage, don't retry it. Renewal has stopped, so the lock expires after its `ttl`.
         """
         self._is_used_as_holder = True
 
-        # Some of the holds may be lost.
+        # Some of the recorded acquisitions may have been lost, so fall back to one that is still held.
         holds = self._holds.copy()
         hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)
         if hold is None or hold.is_released:
@@ -213,15 +222,16 @@ class Lock:
         if any(self._holds.get(owner) is hold for owner in self._in_blocks.copy()):
             return True
 
-        # A pool's thread may now serve the winner. A later `acquire` may be the caller's own, run by `wait_for`.
+        # A pool thread may by now be running code for the caller that got the lock. An `acquire` that started after the
+        # failure may be this caller's own, run in another task by `wait_for`.
         return not may_be_pooled() and hold.began <= lost_at
 
     def locked(self) -> bool:
-        """Asks the cluster whether anybody holds the lock."""
+        """Queries the cluster and returns whether anyone holds the lock."""
         return run(_native.get(self._client, self._name, "linearizable", None)) is not None
 
     def owned(self) -> bool:
-        """Whether this thread or task has acquired the lock through this object, and knows of no loss."""
+        """Returns whether this thread or task acquired the lock through this object and has not detected its loss."""
         hold = self._holds.get(caller())
         return hold is not None and hold.is_held()
 
@@ -231,12 +241,12 @@ class Lock:
         return guard
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        # Frameworks may leave a block in another task than the one that has entered it.
+        # Some frameworks exit a `with` block in a different task from the one that entered it.
         owner = caller() if caller() in self._in_blocks else self._in_blocks[0]
         self._in_blocks.remove(owner)
         hold = self._holds.pop(owner, None)
         if hold is None:
-            # The block has released the lock itself.
+            # The lock was already released inside the block.
             return
 
         if error_type is not None:
@@ -249,20 +259,23 @@ class Lock:
 
 
 class Election:
-    """The choice of one leader among candidates. It is the lock of the same name."""
+    """A leader election among candidates, implemented by the lock with the same name."""
 
     def __init__(self, client: _native.Client, name: Data) -> None:
         self._client = client
         self._name = name
 
     def campaign(self, value: Data, *, ttl: Time | None = None, wait: Time | None = None) -> Lock:
-        """The lock whose holder leads. Others see `value`, such as this candidate's address."""
+        """Returns the lock that a candidate must acquire to become the leader.
+
+        `value` is visible to observers while this candidate leads. It could be the candidate's address, for example.
+        """
         return Lock(self._client, self._name, ttl, wait, value)
 
     def leader(self, *, timeout: Time | None = None) -> Entry | None:
-        """The leader's value, with its token as the revision; `None` if there is no leader."""
+        """Returns the leader's value, with its fencing token as the revision, or `None` if there is no leader."""
         return entry_of(run(_native.get(self._client, self._name, "linearizable", timeout)))
 
     def observe(self) -> Stream[Entry | None]:
-        """The present leader, and then each change. An item is `None` for a time without a leader."""
+        """Returns a stream of the current leader and every later change. It yields `None` when there is no leader."""
         return EndlessStream(run(_native.observe(self._client, self._name)), lambda item: entry_of(item[0]))

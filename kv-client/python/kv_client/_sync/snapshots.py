@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/snapshots.py.
-"""Reads of many keys at one moment."""
+"""Snapshots, for reading many keys at a single point in time."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from kv_client.results import Entry, KeyEntry, Totals, entry_of
 
 
 class Snapshot:
-    """The keys of a range as they were at one moment. A `with` block opens and closes it, as do `open` and `close`.
+    """A consistent, point-in-time view of a key range. Use it in a `with` block, or call `open` and `close`.
 
-    A thread of the client renews it, for up to six hours. If the cluster loses it, reads raise `HistoryLost`: open a
-    new one, and read from the start. They raise `Invalid` for keys outside its range, after its close, and in the child
-    of a fork.
+    A background thread renews the snapshot for up to six hours. If the cluster loses the snapshot, reads raise
+    `HistoryLost`: open a new snapshot and start reading again from the beginning. Reads raise `Invalid` for keys
+    outside the range, after the snapshot is closed, and in a forked child process.
     """
 
     def __init__(self, opening: Callable[[], _native.Call[_native.Snapshot]]) -> None:
@@ -28,11 +28,11 @@ class Snapshot:
         self._is_closed = False
 
     def open(self) -> Self:
-        """Chooses the moment, unless it is open already. The snapshot has every write that was acknowledged before."""
+        """Takes the snapshot, unless it is already open. It includes every write acknowledged before it was taken."""
         if self._opened is None and not self._is_closed:
             opened = run(self._opening())
 
-            # Another caller may have been quicker, and the moment must not change.
+            # A concurrent caller may have opened the snapshot first. Keep theirs, so that the view never changes.
             self._opened = self._opened or opened
 
         if self._is_closed:
@@ -46,7 +46,7 @@ class Snapshot:
         return self._opened
 
     def get(self, key: Data, *, timeout: Time | None = None) -> Entry | None:
-        """Reads a key. Returns `None` if it was absent."""
+        """Returns the entry for a key, or `None` if the key didn't exist when the snapshot was taken."""
         return entry_of(run(self._view().get(key, timeout)))
 
     def scan(
@@ -61,7 +61,7 @@ class Snapshot:
         keys_only: bool = False,
         timeout: Time | None = None,
     ) -> Stream[KeyEntry]:
-        """Reads keys in byte order, as `Client.scan` does. Without a prefix, it reads within the snapshot's range."""
+        """Iterates over keys in byte order, like `Client.scan`. Without a prefix, scans within the snapshot's range."""
         entries = self._view().scan(
             (prefix, start, end), after=after, reverse=reverse, limit=limit, keys_only=keys_only, timeout=timeout
         )
@@ -75,11 +75,14 @@ class Snapshot:
         end: Data | None = None,
         timeout: Time | None = None,
     ) -> Totals:
-        """Counts the keys of a scan and their bytes, and adds up their counters."""
+        """Counts the keys in a range, totals their sizes in bytes, and sums the values that are counters."""
         return Totals(*run(self._view().count((prefix, start, end), timeout)))
 
     def close(self) -> None:
-        """Frees the snapshot, so its unfinished scans fail. If the cluster can't be told, it expires in a minute."""
+        """Releases the snapshot. Any unfinished scans of it fail.
+
+        If the cluster is unreachable, the snapshot expires within a minute.
+        """
         self._is_closed = True
         closing = None if self._opened is None else self._opened.close()
         if closing is not None:

@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/topics.py.
-"""Topics: publish and subscribe with replay, and queues."""
+"""Topics, which provide publish/subscribe with replay, and job queues."""
 
 from __future__ import annotations
 
@@ -17,37 +17,40 @@ from kv_client.results import DelayedMessage, Dropped, Message, Published, Topic
 
 
 class Topic:
-    """A topic. All calls but those that create it raise `NotFound` if it does not exist."""
+    """A handle to a topic. Except for those that create the topic, its calls raise `NotFound` if it doesn't exist."""
 
     def __init__(self, client: _native.Client, name: str) -> None:
         self._client = client
         self.name = name
 
     def create(self, **options: Unpack[TopicOptions]) -> None:
-        """Creates the topic, with the keywords of `TopicOptions`. Raises `Conflict` if it exists."""
+        """Creates the topic. See `TopicOptions` for the keyword arguments. Raises `Conflict` if it already exists."""
         run(_native.create_topic(self._client, self.name, options, if_absent=False))
 
     def create_if_absent(self, **options: Unpack[TopicOptions]) -> bool:
-        """Creates the topic unless it exists, and says whether it did. One that exists keeps its options."""
+        """Creates the topic if it doesn't exist, and returns whether it was created.
+
+        An existing topic keeps its options.
+        """
         return run(_native.create_topic(self._client, self.name, options, if_absent=True))
 
     def describe(self) -> TopicStatus:
-        """Reads its options, its depth, and the progress of its groups."""
+        """Returns the topic's options, its message counts, and the progress of its consumer groups."""
         return status_of(self.name, run(_native.describe_topic(self._client, self.name)))
 
     def configure(self, **changes: Unpack[TopicLimits]) -> None:
-        """Changes the options that are named, and keeps the others."""
+        """Changes the given options of the topic, and leaves the others unchanged."""
         if fixed := sorted(changes.keys() & {"partitions", "groups", "ordered"}):
             raise Invalid(f"configure can't change {' and '.join(fixed)}")
         status = self.describe()
         run(_native.configure_topic(self._client, self.name, {**status.options, **changes}))
 
     def delete(self) -> None:
-        """Deletes the topic with its messages and groups. After `OutcomeUnknown`, call it again."""
+        """Deletes the topic, including its messages and groups. If this raises `OutcomeUnknown`, call it again."""
         run(_native.delete_topic(self._client, self.name))
 
     def purge(self) -> int:
-        """Deletes its messages, also delayed, pending and dead ones, and returns their number."""
+        """Deletes the topic's messages, including delayed, pending and dead ones, and returns how many were deleted."""
         return run(_native.purge_topic(self._client, self.name))
 
     def publish(
@@ -59,10 +62,10 @@ class Topic:
         id: Data | None = None,
         timeout: Time | None = None,
     ) -> Published:
-        """Stores a message once. Raises `Full` at a limit of the topic.
+        """Publishes a message, which is stored exactly once. Raises `Full` if the topic has reached a limit.
 
-        Messages with one `key` go to one partition. Nobody gets a message before its `delay` has passed. A further
-        publish with the same `id` and key stores nothing, within the topic's `dedup_window`.
+        Messages with the same `key` go to the same partition. A message is not delivered until its `delay` has elapsed.
+        Within the topic's `dedup_window`, publishing again with the same `id` and `key` stores nothing.
         """
         call = _native.publish(self._client, self.name, [value], key=key, delay=delay, id=id, timeout=timeout)
         return Published(*run(call))
@@ -76,27 +79,34 @@ class Topic:
         id: Data | None = None,
         timeout: Time | None = None,
     ) -> Published:
-        """Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none."""
+        """Publishes a batch of messages to one partition atomically and in order.
+
+        A batch holds 1 to 128 messages, with a total size of at most 2 MiB.
+        """
         if isinstance(values, Mapping):
             raise TypeError("a batch is a list of messages, and a dict would give only its keys; encode it first")
         call = _native.publish(self._client, self.name, listed(values), key=key, delay=delay, id=id, timeout=timeout)
         return Published(*run(call))
 
     def subscribe(self, start: Start = "now") -> Subscriber:
-        """Follows all messages. Raises `HistoryLost` for a position from before a deletion or a restore."""
+        """Subscribes to all of the topic's messages, beginning at `start`.
+
+        Raises `HistoryLost` if `start` is a position from before the topic was deleted or restored.
+        """
         return Subscriber(run(_native.subscribe(self._client, self.name, native_start(start))), _received_of)
 
     def history(self, *, partition: int = 0, before: int | None = None, limit: int = 50) -> list[Message]:
-        """The newest stored messages of a partition before an offset, or before its end, in ascending order.
+        """Returns a page of a partition's most recent stored messages, in ascending offset order.
 
-        A page has up to `limit` messages, 1 to 128, and ends early at about 1 MiB. For the page before it, pass the
-        offset of its first message. Only an empty page means that there are no older messages.
+        If `before` is given, only messages with lower offsets are returned. A page holds up to `limit` messages (1 to
+        128), but is cut short at about 1 MiB. To get the previous page, pass the offset of this page's first message as
+        `before`. Only an empty page means that there are no older messages.
         """
         page = run(_native.history(self._client, self.name, partition=partition, before=before, limit=limit))
         return [Message(*message_fields(found)) for found in page]
 
     def delayed(self) -> Stream[DelayedMessage]:
-        """The messages that wait for their delay, by partition, in the order in which they were published."""
+        """Iterates over the messages whose delay has not yet elapsed, by partition and then in publication order."""
         return Stream(run(_native.delayed(self._client, self.name)), lambda found: DelayedMessage(*found))
 
     def worker(
@@ -112,16 +122,17 @@ class Topic:
         limit: int | None = None,
         until_idle: Time | None = None,
     ) -> Worker:
-        """A worker of a group. `Worker.run` calls the handler for each message.
+        """Creates a worker for a consumer group. `Worker.run` then calls `handler` for each message.
 
         Args:
-            concurrency: So many handlers run at once, 1 to 1,024.
-            visibility: If this process dies, its jobs go to other workers after this time.
-            hold: A handler that runs for longer is cancelled, and its attempt has failed.
-            drain: The time that running handlers have after a stop. Then they are cancelled.
-            grace: The time that a cancelled handler has to end, before another worker may get its job.
-            limit: The worker ends after so many jobs.
-            until_idle: The worker ends after this time without a job. Such a worker also ends at an outage.
+            concurrency: Maximum number of handlers that run concurrently, from 1 to 1,024.
+            visibility: The visibility timeout. If this process dies, its jobs are redelivered to other workers after
+                this time.
+            hold: Maximum running time of a handler. After this time the handler is cancelled and the attempt fails.
+            drain: How long running handlers may continue after the worker is stopped, before they are cancelled.
+            grace: How long a cancelled handler has to finish before its job may be redelivered to another worker.
+            limit: If set, the worker exits after this many jobs.
+            until_idle: If set, the worker exits after this long without a job. It then also exits on an outage.
         """
         options = {
             "concurrency": concurrency,
@@ -143,10 +154,13 @@ class Topic:
         batch: int = 1,
         max_bytes: int | None = None,
     ) -> Consumer:
-        """Joins a group, whose consumers share the messages. A new group begins at the oldest stored message.
+        """Joins a consumer group, whose consumers share the topic's messages.
 
-        If this process dies, its messages go to other consumers after `visibility`. While it lives, it keeps each for
-        up to `hold`. One claim takes up to `batch` messages and `max_bytes`, which is 16 MiB by default.
+        A new group starts at the oldest stored message.
+
+        If this process dies, its messages are redelivered to other consumers after `visibility`. While the process is
+        alive, it holds each message for up to `hold`. Each claim fetches at most `batch` messages and `max_bytes` bytes
+        (16 MiB by default).
         """
         call = _native.consume(
             self._client, (self.name, group), visibility=visibility, hold=hold, batch=batch, max_bytes=max_bytes
@@ -154,7 +168,7 @@ class Topic:
         return Consumer(run(call), self.group(group), batch, visibility)
 
     def group(self, name: str) -> Group:
-        """The group with this name. Its first consumer creates it."""
+        """Returns a handle to the consumer group with the given name. A group is created by its first consumer."""
         return Group(self._client, self.name, name)
 
     def __repr__(self) -> str:

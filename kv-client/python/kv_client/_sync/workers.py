@@ -1,5 +1,5 @@
 # generate.py derives this file from aio/workers.py.
-"""Workers. The Rust client claims, extends and settles the jobs, and this module runs their handlers."""
+"""Queue workers. The Rust client claims, extends and settles jobs, and this module runs their handlers."""
 
 from __future__ import annotations
 
@@ -25,22 +25,26 @@ from kv_client.arguments import Time, check_has_run
 from kv_client.errors import Conflict, Internal, Invalid, KvError, Timeout
 from kv_client.results import Worked, message_fields
 
-# Python handles a signal that has come just before a wait, or to another thread, only after that wait.
+# Maximum length of one wait for worker events. If a signal arrives just before a wait, or is delivered to another
+# thread, Python only handles it after the wait.
 _WAIT_SECS = 0.5
-# A handler hangs if it still runs so long after its `hold` and `grace`.
+# A handler is considered hung if it is still running this long after its `hold` and `grace` have expired.
 _HUNG_SECS = 10
 
 
 @dataclass(frozen=True, slots=True)
 class Job(Delivery):
-    """A delivery in the hands of a worker's handler. The handler's end settles it, unless the handler has done so."""
+    """A delivery passed to a worker's handler.
+
+    The job is settled automatically when the handler finishes, unless the handler has already settled it.
+    """
 
     _cancellation: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
     _settlement: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the worker has given the job up. A long blocking handler should check this, and raise an error."""
+        """Whether the worker has cancelled the job. A long-running blocking handler should check this and raise."""
         return self._cancellation.is_set()
 
     def _note_settled(self) -> None:
@@ -48,10 +52,11 @@ class Job(Delivery):
 
 
 class Worker:
-    """Runs a handler for each message of a group, on threads for the blocking client and as tasks for asyncio.
+    """Runs a handler for each message of a consumer group: on threads with the blocking client, as tasks with asyncio.
 
-    A handler that returns acknowledges its job. An exception is logged, and fails the attempt. The worker keeps each
-    job from other workers while its handler runs, and waits out outages.
+    If the handler returns, its job is acknowledged. If it raises an exception, the exception is logged and the attempt
+    fails. The worker keeps each job hidden from other workers while the handler runs, and keeps retrying during
+    outages.
     """
 
     def __init__(
@@ -73,22 +78,24 @@ class Worker:
         self._native: _native.Worker | None = None
         self._is_stopped = False
         self._exit: BaseException | None = None
-        # By the id of each job whose handler is running.
+        # The jobs whose handlers are running, keyed by job id.
         self._running: dict[str, _Running] = {}
         self._started_count = 0
         self._last_end = 0.0
 
     def run(self) -> Worked:
-        """Works until `stop`, or until an error that can't pass, such as `NotFound` for a deleted topic.
+        """Processes jobs until `stop` is called or a permanent error occurs, such as `NotFound` for a deleted topic.
 
-        Ctrl-C, `sys.exit` or a cancellation stop it too, and are raised after the drain. A second one ends the drain.
-        `sys.exit` in a handler fails that attempt, even with status 0.
+        Ctrl-C, `sys.exit` and cancellation also stop the worker. The exception is re-raised after the drain, the period
+        in which running handlers may finish. A second interruption cuts the drain short. Calling `sys.exit` in a
+        handler fails that attempt, even with status 0.
 
-        A hung handler keeps its thread. If all threads still hang 10 s after `hold` and `grace`, this raises `Timeout`.
-        It does so too if only hung handlers keep the worker from ending at `limit` or `until_idle`. A handler that
-        has settled its job never counts as hung.
+        A hung handler continues to occupy its thread. If all threads are still hung 10 s after `hold` and `grace` have
+        expired, this method raises `Timeout`. It also raises `Timeout` if hung handlers are all that prevents the
+        worker from exiting at `limit` or `until_idle`. A handler that has settled its job is never considered hung.
 
-        A child that is forked meanwhile does not inherit the handler of SIGTERM, so `multiprocessing` can terminate it.
+        A child process forked while the worker runs does not inherit the SIGTERM handler, so `multiprocessing` can
+        terminate it.
         """
         if self._native is not None:
             raise Invalid("a worker runs once; make a new one")
@@ -119,9 +126,10 @@ class Worker:
         return worked
 
     def stop(self) -> None:
-        """Ends the claims, and begins the drain. It does not wait, so any thread or signal handler may call it.
+        """Stops claiming jobs and starts draining the running ones.
 
-        A job that is cancelled at the end of the drain, or fails during it, goes back without losing an attempt.
+        This doesn't block, so it is safe to call from any thread or signal handler. A job that fails during the drain,
+        or is cancelled at the end of it, is released without using up an attempt.
         """
         self._is_stopped = True
         if self._native is not None:
@@ -144,7 +152,10 @@ class Worker:
         raise Internal("the worker has ended without a result; please report this")
 
     def _check_progress(self) -> None:
-        """Only the end of the process frees a hung thread, so its supervisor must get an error."""
+        """Raises `Timeout` if hung handlers prevent the worker from making progress.
+
+        A hung thread can only be freed by exiting the process, so the process's supervisor needs to see an error.
+        """
         options = self._options
         now = time.monotonic()
         hung_secs = _seconds(options["hold"]) + _seconds(options["grace"]) + _HUNG_SECS
@@ -152,7 +163,7 @@ class Worker:
         if self._is_stopped or not running or any(now - one.began < hung_secs for one in running):
             return
 
-        # No other worker would repeat the work that follows an acknowledgement.
+        # Let a handler that has settled its job finish: no other worker would redo the work after the acknowledgement.
         if any(one.job._settlement.is_set() for one in running):
             return
 
@@ -170,7 +181,7 @@ class Worker:
         settlements[self._names, name] = job._settlement
         self._started_count += 1
 
-        # A thread may end the job before `start` returns.
+        # Register the job first, because a thread may finish it before `start` returns.
         running = self._running[name] = _Running(job)
         running.cancel = pool.start(lambda: self._handle(job, attempt))
 
@@ -196,15 +207,18 @@ class Worker:
         elif is_failure(error):
             self._log_failure(job, error)
         elif not isinstance(error, GeneratorExit):
-            # An event loop that ends cancels all its tasks. `run` must see that first, so that it costs no attempt.
+            # An event loop cancels all its tasks at shutdown. Yield so that `run` sees its cancellation first and the
+            # job doesn't use up an attempt.
             give_way()
             if not (self._is_stopped or job.is_cancelled):
                 self._log_failure(job, error)
 
     def _count_exit(self, job: Job, error: BaseException, reason: str) -> None:
-        """Fails the attempt, which the stop would give back untried. Such a job would end every worker, for ever.
+        """Fails the attempt of a job whose handler raised `SystemExit` or `KeyboardInterrupt`.
 
-        Even the status 0 acknowledges nothing, since the handler may have left halfway.
+        Stopping the worker would otherwise release the job without counting the attempt, so the job would keep
+        terminating workers forever. Even exit status 0 doesn't acknowledge the job, because the handler may have exited
+        partway through.
         """
         is_ctrl_c = isinstance(error, KeyboardInterrupt) and threading.get_native_id() == os.getpid()
         if (is_ctrl_c or self._is_stopped) and not is_failure(error):
@@ -213,7 +227,7 @@ class Worker:
         try:
             job.fail(reason)
         except KvError as refusal:
-            # The handler has settled its job before a clean exit.
+            # The handler settled its job and then exited cleanly, so there is no failure to log.
             if isinstance(refusal, Conflict) and not is_failure(error):
                 return
         self._log_failure(job, error)

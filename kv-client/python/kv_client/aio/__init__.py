@@ -1,4 +1,4 @@
-"""The client's classes for asyncio. Results and errors are those of `kv_client`."""
+"""The client's classes for asyncio. They use the same result and exception types as `kv_client`."""
 
 from kv_client.aio.blobs import Bucket, Download, Upload
 from kv_client.aio.client import Client

@@ -1,4 +1,4 @@
-"""The client, from which all operations begin."""
+"""The `Client` class, which is the entry point for all operations."""
 
 from __future__ import annotations
 
@@ -40,10 +40,13 @@ K = TypeVar("K", bound=Data)
 
 
 class Client:
-    """A client of one cluster. Make one, and share it: it works in all threads, and in the children of a fork.
+    """A client for a kv cluster.
 
-    Each call goes to the leader of its key's shard, and is retried until its `timeout`, so the loss of a node is only a
-    pause. A write happens at most once, also if its caller is interrupted. Errors derive from `KvError`.
+    Create one client and share it: it is thread-safe, and keeps working in forked child processes.
+
+    Each call is routed to the leader of the key's shard and retried until its `timeout` expires, so a node failure only
+    causes a delay. A write is applied at most once, even if the caller is interrupted. Errors are subclasses of
+    `KvError`.
     """
 
     def __init__(
@@ -57,17 +60,20 @@ class Client:
         durability: Durability | None = None,
         near_cache: Mapping[K, int] | None = None,
     ) -> None:
-        """Checks the settings. The first call connects.
+        """Creates a client and validates its settings. The client does not connect until the first call.
 
         Args:
-            url: `kv://host:port,host:port`, perhaps with `user:token@` and `?tls=ca.pem`; by default `KV_ENDPOINTS`.
-            token: The token of a user. With TLS the default is `KV_TOKEN`.
-            tls: `Tls(ca, cert, key)`, the files for encrypted connections, unless the URL names them.
-            timeout: The time for each call that sets none, with all its retries; 5 s by default.
-            consistency: For reads that set none: `"linearizable"` (the default), `"stale"`, or a maximum age.
-            durability: For plain puts and deletes that set none: `"sync"` or `"async"`. By default the cluster decides.
-            near_cache: Prefixes whose bounded gets a cache in this process answers, each with its size in bytes,
-                as in `{"flags/": 16 << 20}`.
+            url: The cluster URL, `kv://host:port,host:port`, optionally with `user:token@` and `?tls=ca.pem`. Defaults
+                to the `KV_ENDPOINTS` environment variable.
+            token: The user's authentication token. With TLS, defaults to the `KV_TOKEN` environment variable.
+            tls: The PEM files for TLS connections, as `Tls(ca, cert, key)`, if the URL doesn't specify them.
+            timeout: The default timeout for a call, including all retries. Defaults to 5 s.
+            consistency: The default read consistency: `"linearizable"` (the default), `"stale"`, or a maximum
+                staleness.
+            durability: The default durability of plain puts and deletes: `"sync"` or `"async"`. If omitted, the
+                cluster's setting applies.
+            near_cache: Key prefixes to cache in this process, each with its cache size in bytes, for example
+                `{"flags/": 16 << 20}`. The cache serves gets with bounded staleness.
         """
         if url is None:
             url = os.environ.get("KV_ENDPOINTS", "")
@@ -99,14 +105,20 @@ class Client:
         return client
 
     async def connect(self, *, timeout: Time | None = None) -> Self:
-        """Finds the cluster now, so that a wrong address shows at once. It waits at most for the client's timeout."""
+        """Connects to the cluster now instead of on the first call, so that a wrong address is detected early.
+
+        Waits no longer than the client's timeout.
+        """
         await run(self._native.connect(timeout))
         return self
 
     async def close(self) -> None:
-        """Releases its locks, snapshots and unsettled deliveries, and ends its streams. So does the program's end.
+        """Closes the client and its streams, and releases its locks, snapshots and unsettled deliveries.
 
-        During a crash, as in a `finally`, the deliveries time out instead, which counts as a failed attempt.
+        This also happens automatically when the program exits.
+
+        If this is called while a failure is being handled, for example in a `finally` block, the deliveries time out
+        instead of being released, which counts as a failed attempt.
         """
         await self.__aexit__(None, sys.exception(), None)
 
@@ -129,24 +141,27 @@ class Client:
     async def get(
         self, key: Data, *, consistency: Consistency | None = None, timeout: Time | None = None
     ) -> Entry | None:
-        """Reads a key. Returns `None` if it is absent."""
+        """Returns the entry for a key, or `None` if the key doesn't exist."""
         return entry_of(await run(_native.get(self._native, key, consistency, timeout)))
 
     async def get_many(
         self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Time | None = None
     ) -> list[Entry | None]:
-        """Reads many keys at once, and returns their entries in the same order. They are no snapshot."""
+        """Reads several keys concurrently and returns their entries in the same order.
+
+        The reads do not form a consistent snapshot.
+        """
         entries = await run(_native.get_many(self._native, listed(keys), consistency, timeout))
         return [entry_of(found) for found in entries]
 
     async def ttl(
         self, key: Data, *, consistency: Consistency | None = None, timeout: Time | None = None
     ) -> KeyEntry | None:
-        """Reads a key with the time that it has left. Returns `None` if it is absent."""
+        """Returns a key's entry together with its remaining time to live, or `None` if the key doesn't exist."""
         found = await run(_native.ttl(self._native, key, consistency, timeout))
         return None if found is None else KeyEntry(*found)
 
-    # Only a sync write has a revision, and a write with a condition is always sync.
+    # These overloads reflect that only a sync write returns a revision, and that conditional writes are always sync.
 
     @overload
     async def put(
@@ -193,12 +208,14 @@ class Client:
         durability: Durability | None = None,
         timeout: Time | None = None,
     ) -> Receipt[int | None]:
-        """Writes a key. Raises `Conflict` if the condition of `if_absent` or `if_revision` does not hold.
+        """Sets the value of a key. Raises `Conflict` if the `if_absent` or `if_revision` condition fails.
 
-        With `ttl` the key expires, never early and up to 2 s late. Without it or `keep_ttl`, it becomes permanent.
+        With `ttl`, the key expires after that time: never early, and up to 2 s late. With neither `ttl` nor `keep_ttl`,
+        the key becomes permanent.
 
-        `if_revision=None` sets no condition, and warns. `None` can come from the receipt of an async write, or from
-        `Conflict.current` of an absent key. Pass 0 to require an absent key, or `ANY_REVISION` for no condition.
+        `if_revision=None` writes unconditionally and emits a warning, because `None` may have come from an async
+        write's receipt, or from `Conflict.current` for a missing key. Pass 0 to require that the key doesn't exist, or
+        `ANY_REVISION` to write unconditionally.
         """
         call = _native.put(
             self._native,
@@ -223,7 +240,7 @@ class Client:
         durability: Durability | None = None,
         timeout: Time | None = None,
     ) -> Receipt[int | None]:
-        """Deletes a key. For an absent key the receipt has revision 0."""
+        """Deletes a key. If the key didn't exist, the receipt's revision is 0."""
         call = _native.delete(
             self._native,
             key,
@@ -242,18 +259,27 @@ class Client:
         durability: Durability | None = None,
         timeout: Time | None = None,
     ) -> None:
-        """Writes many keys, 1,024 at a time. It is not atomic: after `OutcomeUnknown`, a part may be written."""
+        """Writes several keys, with up to 1,024 writes in flight at a time.
+
+        This is not atomic: if it raises `OutcomeUnknown`, some of the keys may have been written.
+        """
         pairs: list[tuple[Data, Data]] = pairs_of(items.items() if isinstance(items, Mapping) else items)
         await run(_native.put_many(self._native, pairs, ttl=ttl, durability=durability, timeout=timeout))
 
     async def delete_many(self, keys: Iterable[Data], *, timeout: Time | None = None) -> int:
-        """Deletes many keys, and returns the number of those that have existed. It is not atomic, and always sync."""
+        """Deletes several keys and returns how many of them existed.
+
+        This is not atomic. The deletes always use sync durability.
+        """
         return await run(_native.delete_many(self._native, listed(keys), timeout))
 
     async def wait_durable(
         self, receipt: Receipt[int | None], *, timeout: Time | None = None
     ) -> Literal["durable", "lost", "unknown"]:
-        """Waits until a write is on a majority's disks, or lost. It is `"unknown"` if it is too old to tell."""
+        """Waits until a write is either on disk on a quorum of replicas (`"durable"`) or lost (`"lost"`).
+
+        Returns `"unknown"` if the write is too old for its outcome to be determined.
+        """
         if not isinstance(receipt, Receipt):
             raise TypeError(f"wait_durable takes the Receipt of a write, not {type(receipt).__name__}")
         if receipt.durability == "sync" or receipt._token is None:
@@ -263,7 +289,10 @@ class Client:
     async def renew(
         self, key: Data, ttl: Time, *, if_revision: Condition = ANY_REVISION, timeout: Time | None = None
     ) -> Receipt:
-        """Gives a key a new time to live. Its value and revision stay. Raises `Conflict` if it is absent."""
+        """Sets a new time to live on a key, without changing its value or revision.
+
+        Raises `Conflict` if the key doesn't exist.
+        """
         if ttl is None:
             raise TypeError("renew takes a time; remove_ttl makes a key permanent")
         return Receipt(
@@ -275,7 +304,7 @@ class Client:
     async def remove_ttl(
         self, key: Data, *, if_revision: Condition = ANY_REVISION, timeout: Time | None = None
     ) -> Receipt:
-        """Makes a key permanent. Raises `Conflict` if it is absent."""
+        """Removes a key's time to live, so that it never expires. Raises `Conflict` if the key doesn't exist."""
         return Receipt(
             *await run(
                 _native.renew(self._native, key, ttl=None, if_revision=native_condition(if_revision), timeout=timeout)
@@ -283,7 +312,10 @@ class Client:
         )
 
     async def increment(self, key: Data, by: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
-        """Adds to a counter of 64 bits, and returns the sum. An absent key counts as 0, and only then gets `ttl`."""
+        """Adds `by` to a 64-bit counter and returns the new value.
+
+        A missing key is treated as 0. `ttl` applies only if this call creates the key.
+        """
         return await run(_native.increment(self._native, key, by, ttl=ttl, timeout=timeout))
 
     # Ranges of keys
@@ -301,10 +333,13 @@ class Client:
         consistency: Consistency | None = None,
         timeout: Time | None = None,
     ) -> Stream[KeyEntry]:
-        """Reads the keys with a prefix in byte order, from `start` to before `end`, and behind `after`.
+        """Iterates over the keys that start with `prefix`, in byte order.
 
-        A key that exists during the whole scan comes exactly once, but the entries are no snapshot. A prefix with a
-        hash tag asks one shard, and any other asks all. `timeout` is that of each page.
+        The range can be narrowed with `start` (inclusive) and `end` (exclusive). `after` resumes a scan after that key.
+        `timeout` applies to each page of results.
+
+        A key that exists throughout the scan is returned exactly once, but the entries do not form a consistent
+        snapshot. If the prefix contains a hash tag, the scan queries one shard. Otherwise it queries all shards.
         """
         bounds = (prefix, start, end)
         entries = _native.scan(
@@ -328,20 +363,27 @@ class Client:
         consistency: Consistency | None = None,
         timeout: Time | None = None,
     ) -> Totals:
-        """Counts the keys of a scan and their bytes, and adds up their counters. The shards send only totals."""
+        """Counts the keys in a range, totals their sizes in bytes, and sums the values that are counters.
+
+        The range is specified as for `scan`. The shards send back only the totals, not the entries.
+        """
         return Totals(*await run(_native.count(self._native, (prefix, start, end), consistency, timeout)))
 
     def snapshot(
         self, prefix: Data = b"", *, start: Data | None = None, end: Data | None = None, timeout: Time | None = None
     ) -> Snapshot:
-        """A snapshot of the keys with a prefix, from `start` to before `end`, for a `with` block or `Snapshot.open`.
+        """Returns a snapshot of the keys that start with `prefix`, from `start` (inclusive) to `end` (exclusive).
 
-        The opening pauses writes for about one round trip between the nodes. `timeout` is that of the opening.
+        Open the snapshot with a `with` block or `Snapshot.open`. Opening it pauses writes for about one round trip
+        between the nodes. `timeout` applies to opening the snapshot.
         """
         return Snapshot(functools.partial(_native.snapshot, self._native, (prefix, start, end), timeout))
 
     async def delete_prefix(self, prefix: Data, *, allow_all_keys: bool = False) -> int:
-        """Deletes the keys with a prefix one by one, and returns their number. After an error, call it again."""
+        """Deletes all keys that start with `prefix` and returns how many were deleted.
+
+        The keys are deleted one by one. If the call fails, call it again to delete the rest.
+        """
         return await run(_native.delete_prefix(self._native, prefix, allow_all_keys=allow_all_keys))
 
     async def watch(
@@ -353,9 +395,10 @@ class Client:
         keys_only: bool = False,
         timeout: Time | None = None,
     ) -> Watch:
-        """Follows the changes of one key. Once this returns, every later change will come.
+        """Watches a key for changes. The watch reports every change made after this call returns.
 
-        With `initial` the watch begins with what exists. With `after` it goes on behind the `token` of an earlier one.
+        With `initial`, the watch first reports the current state. To resume an earlier watch where it left off, pass
+        its `token` as `after`.
         """
         call = _native.watch(
             self._native, key, is_prefix=False, initial=initial, after=after, keys_only=keys_only, timeout=timeout
@@ -371,55 +414,69 @@ class Client:
         keys_only: bool = False,
         timeout: Time | None = None,
     ) -> Watch:
-        """The same as `watch` for all keys with a prefix. Changes in different shards have no order."""
+        """Watches all keys that start with `prefix` for changes. The options are the same as for `watch`.
+
+        Changes in different shards are not ordered relative to each other.
+        """
         call = _native.watch(
             self._native, prefix, is_prefix=True, initial=initial, after=after, keys_only=keys_only, timeout=timeout
         )
         return Watch(await run(call), event_of)
 
     async def watched_map(self, prefix: Data, *, max_bytes: int | None = None) -> WatchedMap:
-        """Keeps a local copy of the keys with a prefix, of at most `max_bytes`, which is 256 MiB by default."""
+        """Returns a local copy of the keys that start with `prefix`, which is kept up to date automatically.
+
+        `max_bytes` limits the size of the copy, and defaults to 256 MiB.
+        """
         load = functools.partial(_native.watched_map, self._native, prefix, max_bytes)
         return WatchedMap(await run(load()), load)
 
     # Transactions and locks
 
     async def transact(self, transaction: Transaction, *, timeout: Time | None = None) -> Committed:
-        """Runs a transaction in one request. Raises `Conflict` if a requirement or a fence does not hold."""
+        """Executes a transaction in a single request. Raises `Conflict` if a requirement or fence check fails."""
         if not isinstance(transaction, Transaction):
             raise TypeError(f"transact takes a Transaction, not {type(transaction).__name__}")
         return committed_of(await run(_native.transact(self._native, transaction._steps, timeout)))
 
     async def transaction(self, function: Callable[[Txn], Awaitable[T]], *, timeout: Time | None = None) -> T:
-        """Runs a function as a transaction, and returns its result.
+        """Runs `function` in a transaction and returns its result.
 
-        All its writes take effect at one moment, and only if no key that it has read has changed. Otherwise it runs
-        again until the timeout, so it should have no side effects. If it raises an error, nothing is written.
+        The function's writes are committed atomically, and only if none of the keys it read changed in the meantime. On
+        a conflict the function is retried until the timeout expires, so it should have no side effects. If the function
+        raises an exception, nothing is written.
         """
         return await run_transaction(self._native, function, timeout)
 
     def lock(self, name: Data, *, ttl: Time | None = None, wait: Time | None = None, value: Data | None = None) -> Lock:
-        """The lock with this name, for a `with` block or `Lock.acquire`.
+        """Returns the distributed lock with the given name. Acquire it with a `with` block or `Lock.acquire`.
 
-        It outlives a dead holder by `ttl`, 15 s by default. A contender waits for at most `wait`, and by default
-        without limit. `value` is stored in the lock's key.
+        If the holder dies, the lock expires after `ttl`, which defaults to 15 s. `wait` is the maximum time to wait for
+        the lock, and is unlimited by default. `value` is stored in the lock's key.
         """
         return Lock(self._native, name, ttl, wait, value)
 
     def election(self, name: Data) -> Election:
-        """The election with this name."""
+        """Returns a handle to the leader election with the given name."""
         return Election(self._native, name)
 
     # Topics and blobs
 
     async def topics(self, prefix: str = "") -> list[str]:
-        """The names of the topics that begin with a prefix, in ascending order."""
+        """Returns the names of the topics that start with `prefix`, in ascending order."""
         return await run(_native.topics(self._native, prefix))
 
     def topic(self, name: str) -> Topic:
-        """The topic with this name: 1 to 128 letters, digits, `.`, `_` and `-`."""
+        """Returns a handle to the topic with the given name.
+
+        A topic name has 1 to 128 characters, which may be letters, digits, `.`, `_` and `-`.
+        """
         return Topic(self._native, name)
 
     def blobs(self, bucket: str, *, grace: Time | None = None) -> Bucket:
-        """The bucket with this name. Readers of a blob that it replaces have `grace` to finish, by default 15 min."""
+        """Returns a handle to the blob bucket with the given name.
+
+        When a blob is replaced or deleted through this handle, its readers have `grace` to finish. The default is 15
+        minutes.
+        """
         return Bucket(self._native, bucket, grace)

@@ -1,4 +1,4 @@
-"""Results that come one by one, and the local copy of a prefix."""
+"""Streams of results (scans, watches and subscriptions), and `WatchedMap`, a local copy of a key prefix."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from kv_client.results import Dropped, Entry, Message
 
 T = TypeVar("T")
 
-# While items are at hand, a reader lets other tasks run after this time.
+# Maximum time for which a reader consumes buffered items before it yields to other tasks.
 _TURN_SECS = 0.001
 
 
 class Stream(Generic[T]):
-    """An iterator that reads up to 256 items or 1 MiB ahead. It ends when it is closed or collected.
+    """An iterator over results that prefetches up to 256 items or 1 MiB. It stops when closed or garbage collected.
 
-    After an error that `may_pass`, a scan, a watch or a subscriber can be read on. Any other error is raised again by
-    each further read, so a stream never seems complete when it is not. A read that is cancelled loses no item.
-    A scan, a list or a download that was closed before its end raises `Invalid`.
+    A scan, watch or subscriber can continue after an error whose `may_pass` is true. Any other error is raised again by
+    every later read, so an incomplete stream never appears complete. Cancelling a read never loses an item.
+
+    Reading from a scan, listing or download that was closed before its end raises `Invalid`.
     """
 
     _is_endless = False
@@ -35,7 +36,7 @@ class Stream(Generic[T]):
         self._turn_end = 0.0
 
     async def next(self, timeout: Time | None = None) -> T | None:
-        """The next item; `None` at the end. Raises `Timeout` if none comes in time."""
+        """Returns the next item, or `None` at the end of the stream. Raises `Timeout` if `timeout` expires first."""
         item = await self._pop(timeout)
         return None if item is None else self._convert(item)
 
@@ -49,7 +50,7 @@ class Stream(Generic[T]):
         return item
 
     async def close(self) -> None:
-        """Ends the stream, also for a reader that waits."""
+        """Closes the stream and wakes up any waiting reader."""
         self._native.close(self._is_endless)
 
     def __aiter__(self) -> Self:
@@ -69,31 +70,37 @@ class Stream(Generic[T]):
 
 
 class EndlessStream(Stream[T]):
-    """A stream that follows changes. A close is its regular end."""
+    """A stream of changes with no natural end. Closing it ends the iteration normally instead of raising an error."""
 
     _is_endless = True
 
 
 class Watch(EndlessStream[Event]):
-    """The changes of some keys, each once and in order. It resumes by itself when a node fails."""
+    """A stream of changes to the watched keys, each delivered once and in order.
+
+    The watch resumes automatically after a node failure.
+    """
 
     @property
     def token(self) -> str:
-        """The place behind the events that were read. A later watch of the same keys can begin `after` it."""
+        """The position after the last event read. Pass it as `after` to resume a watch of the same keys."""
         return self._native.place
 
 
 class Subscriber(EndlessStream[Message | Dropped]):
-    """The messages of a topic, each once, and those of a partition in their order."""
+    """A stream of a topic's messages. Each message is delivered once, and in order within its partition."""
 
     @property
     def position(self) -> str:
-        """The place behind the messages that were read. A later subscriber can `start` there."""
+        """The position after the last message read. Pass it as `start` to resume a subscription from there."""
         return self._native.place
 
 
 class _ListedKey(bytes):
-    """A key with the entry that it had when its map listed it. `dict(map)` lists the keys, and then looks each up."""
+    """A key that carries the entry it had when a `WatchedMap` listed it.
+
+    `dict(map)` first lists the keys and then looks each one up, by which time a key may have been deleted.
+    """
 
     map_id: int
     found: tuple[bytes, int]
@@ -103,10 +110,10 @@ class _ListedKey(bytes):
 
 
 class WatchedMap(Mapping[bytes, Entry]):
-    """A local copy of the keys with a prefix, which a watch keeps up to date. Its keys include the prefix.
+    """A local copy of the keys under a prefix, kept up to date by a watch. The map's keys include the prefix.
 
-    It lags behind the cluster, also behind this client's writes. During an outage it keeps the entries that it had.
-    In the child of a fork, the first read blocks until the map has loaded a copy of its own.
+    The copy lags behind the cluster, even for this client's own writes. During an outage, it keeps its last known
+    entries. In a forked child process, the first read blocks until the map has loaded its own copy.
     """
 
     def __init__(self, native: _native.WatchedMap, load: Callable[[], _native.Call[_native.WatchedMap]]) -> None:
@@ -119,7 +126,7 @@ class WatchedMap(Mapping[bytes, Entry]):
         if self._copy.is_inherited and not self._is_closed:
             copy = _blocking.run(self._load())
 
-            # Another thread may have been quicker.
+            # Another thread may have reloaded the map first.
             if self._copy.is_inherited:
                 self._copy = copy
                 self._is_reloaded = True
@@ -139,7 +146,7 @@ class WatchedMap(Mapping[bytes, Entry]):
     def get(self, key: Data, default: Entry | T) -> Entry | T: ...
 
     def get(self, key: Data, default: object = None) -> object:
-        """The entry of a key, or the default if it is absent."""
+        """Returns the entry for a key, or `default` if the key doesn't exist."""
         found = self._own_copy().get(key)
         return default if found is None else Entry(*found)
 
@@ -157,20 +164,23 @@ class WatchedMap(Mapping[bytes, Entry]):
         return self._own_copy().count()
 
     def snapshot(self) -> dict[bytes, Entry]:
-        """All entries as they are now."""
+        """Returns a copy of all current entries as a `dict`."""
         return {key: Entry(*found) for key, found in self._own_copy().items()}
 
     def items(self) -> ItemsView[bytes, Entry]:
-        """The items of a snapshot, since a key may go while the caller iterates."""
+        """Returns the items of a snapshot of the map, because keys may be deleted while the caller iterates."""
         return self.snapshot().items()
 
     def values(self) -> ValuesView[Entry]:
-        """The entries of a snapshot."""
+        """Returns the entries of a snapshot of the map."""
         return self.snapshot().values()
 
     @property
     def error(self) -> KvError | None:
-        """The reason why the copy may be out of date: its watch has ended, or has been failing for 30 seconds."""
+        """The reason why the copy may be stale, or `None`.
+
+        There is an error if the map's watch has ended, or has been failing for 30 seconds.
+        """
         try:
             self._own_copy().check()
         except KvError as error:
@@ -178,10 +188,10 @@ class WatchedMap(Mapping[bytes, Entry]):
         return None
 
     async def changed(self, timeout: Time | None = None) -> bool:
-        """Waits for a change since this method last returned, and says whether one has come in time."""
+        """Waits until the map has changed since this method last returned. Returns `False` on timeout."""
         call = self._own_copy().changed(timeout)
 
-        # Any key may have changed between a fork and the new copy.
+        # Any key may have changed between a fork and the reload, so a reload counts as a change.
         has_changed = self._is_reloaded or await run(call)
         if has_changed:
             self._is_reloaded = False
@@ -189,7 +199,7 @@ class WatchedMap(Mapping[bytes, Entry]):
         return has_changed
 
     async def close(self) -> None:
-        """Ends the watch, and frees the copy."""
+        """Stops the watch and frees the local copy."""
         self._is_closed = True
         self._copy.close()
 

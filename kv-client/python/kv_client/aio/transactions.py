@@ -1,4 +1,4 @@
-"""Transactions that a function decides."""
+"""Interactive transactions, whose reads and writes are made by an application function."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ T = TypeVar("T")
 
 
 class Txn(Writes):
-    """One run of a transaction's function. Its writes wait in the client until the function has returned."""
+    """The handle through which a transaction function reads and writes during one attempt.
+
+    Writes are buffered in the client until the function returns.
+    """
 
     def __init__(self, client: _native.Client, runs: _native.Interactive) -> None:
         self._client = client
         self._runs: _native.Interactive | None = runs
 
     async def get(self, key: Data) -> Entry | None:
-        """Reads a key. One that this run has written gives the written value, with revision 0."""
+        """Reads a key. If this attempt already wrote the key, returns the written value with revision 0."""
         return entry_of(await run(self._running().get(key)))
 
     def _add(self, step: _native.Step) -> Self:
@@ -37,7 +40,7 @@ class Txn(Writes):
 
 
 async def run_transaction(client: _native.Client, function: Callable[[Txn], Awaitable[T]], timeout: Time | None) -> T:
-    """Runs the function as often as the Rust client asks for it."""
+    """Runs `function` in a transaction, retrying for as long as the Rust client requests another attempt."""
     runs = _native.Interactive(client, timeout)
     await run(runs.next_run(has_succeeded=False))
 
@@ -46,7 +49,7 @@ async def run_transaction(client: _native.Client, function: Callable[[Txn], Awai
         try:
             result = await _call(function, txn)
         except Exception:
-            # The error may stem from keys of different moments. Then the function runs again.
+            # The exception may have been caused by inconsistent reads, in which case the function is retried.
             if not await run(runs.next_run(has_succeeded=False)):
                 raise
         else:

@@ -1,4 +1,4 @@
-"""The result backend of Celery. Results are keys below `N/results/`, which expire after `result_expires`."""
+"""The Celery result backend. Results are stored under `NAMESPACE/results/` and expire after `result_expires`."""
 
 from __future__ import annotations
 
@@ -24,22 +24,26 @@ from kv_client.celery.queues import Queues, repeatable
 
 logger = logging.getLogger("kv_client.celery")
 
-# The bounds of the timeout of each call within a wait for a result.
+# Lower and upper bounds on the timeout of each kv call made while waiting for a result.
 _CALL_SECS_MIN = 1
 _CALL_SECS_MAX = 5
 
-# Celery calls `store_result` alike for the end of a task and for its `update_state`.
+# Whether a task's final result is being stored. Celery calls `store_result` both when a task finishes and for
+# `update_state`.
 _is_ending = ContextVar("is_ending", default=False)
-# The tasks that run in this process. One may call `update_state` from a thread of its own.
+# Ids of the tasks running in this process. Needed because a task may call `update_state` from another thread.
 _running_ids: set[str] = set()
 
 
 class Backend(KeyValueStoreBackend):
-    """Its namespace is that of `result_backend_transport_options`, or else the broker's."""
+    """A Celery result backend that stores results in kv.
+
+    It uses the namespace from `result_backend_transport_options` if there is one, and otherwise the broker's.
+    """
 
     supports_autoexpire = True
     supports_native_join = True
-    # Celery's counter would count a redelivered part of a chord twice, which `Chords` does not.
+    # Celery's counter would count a redelivered chord part twice. `Chords` counts it only once.
     implements_incr = False
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
@@ -70,7 +74,10 @@ class Backend(KeyValueStoreBackend):
         return None if entry is None else entry.value
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        """Only the wait for a group calls this. In an outage no result is ready yet."""
+        """Reads several results. During an outage, returns `None` for each, as if no result were ready yet.
+
+        This is only used while waiting for a group and by `Chords.sweep`, both of which check again later.
+        """
         stored = [self._prefix + key for key in keys]
         entries: list[Entry | None] = [None] * len(stored)
         with _outlasting():
@@ -85,7 +92,11 @@ class Backend(KeyValueStoreBackend):
             raise BackendStoreError(f"the result can't be stored: {error}") from error
 
     def _set_without_waiting(self, key: bytes, value: bytes | str) -> bool:
-        """Returns false in an outage. A wait for room would stop the worker whose other tasks can make that room."""
+        """Tries to store a result with a short timeout, and returns `False` during an outage.
+
+        If the disk is full, logs an error and drops the result. Waiting for disk space would block the worker, whose
+        other tasks could free that space.
+        """
         with _outlasting():
             try:
                 self._kv.put(self._prefix + key, value, ttl=self.expires or None, timeout=_CALL_SECS_MAX)
@@ -97,7 +108,8 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: bytes) -> None:
         self._kv.delete(self._prefix + key)
 
-    # A worker's main process stores the result of a task that was revoked, timed out, or lost its pool process.
+    # A worker's main process calls these methods to store the result of a task that was revoked, timed out or lost its
+    # pool process.
 
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
@@ -106,11 +118,11 @@ class Backend(KeyValueStoreBackend):
             self.chords.mark_running(task_id)
             return super().store_result(task_id, result, state, traceback, request, **options)
 
-        # A task that succeeds outside of any group is spared the search for its chord.
+        # Skip the chord lookup for a successful task that is not part of a group.
         is_alone = state == states.SUCCESS and request is not None and not getattr(request, "group", None)
 
         with patient_in_worker():
-            # The search comes first, so that the task's signals and its log line closely follow its result.
+            # Look up the chords first, so that the task's signals and log line follow soon after its result is stored.
             places = self.chords.places_of(task_id) if state in states.READY_STATES and not is_alone else []
             stored = super().store_result(task_id, result, state, traceback, request, **options)
             self.chords.end_part(task_id, places, state, result)
@@ -120,7 +132,7 @@ class Backend(KeyValueStoreBackend):
         if _is_ending.get():
             return False
 
-        # A task may have begun before this module was loaded.
+        # Also check the current task, which may have started before this module was loaded.
         task = self.app.current_worker_task
         return task_id in _running_ids or (task is not None and task.request.id == task_id)
 
@@ -131,7 +143,7 @@ class Backend(KeyValueStoreBackend):
     def mark_as_failure(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, *arguments: Any, **options: Any
     ) -> None:
-        """It also sends the task's errbacks."""
+        """Marks a task as failed, sends its errbacks, and counts the rest of its chain as failed in any chord."""
         with patient_in_worker(), _ending():
             super().mark_as_failure(task_id, exc, traceback, request, *arguments, **options)
             self.chords.break_chain(getattr(request, "chain", None), exc)
@@ -149,18 +161,21 @@ class Backend(KeyValueStoreBackend):
         header = self.app.GroupResult(*header_result_args)
         self._forget_earlier_run(header)
 
-        # `max_retries` limits the polls of Celery's task `chord_unlock`, so only that task can obey it.
+        # `max_retries` limits how often Celery's `chord_unlock` task polls, so only that task can honour it.
         if options.get("max_retries") is not None or not tasks_of(header) or self._has_older_worker():
             self.fallback_chord_unlock(header, body, **options)
             return
 
-        # Celery passes 1 by default, as the time of the first poll.
+        # Celery passes a countdown of 1 by default, as the delay before the first poll.
         countdown = options.get("countdown") or 0
         with repeatable():
             self.chords.begin(header, body, not_before=time.time() + countdown if countdown > 1 else 0)
 
     def _forget_earlier_run(self, parts: Any) -> None:
-        """These tasks are not sent yet. A sweep or a poll would take an old result with the same id for their end."""
+        """Deletes any old results stored under the ids of `parts`, which have not been sent yet.
+
+        A sweep or poll would otherwise mistake an old result for the completion of the new task.
+        """
         ids = tasks_of(parts)
         with repeatable():
             entries = self._kv.get_many(self._prefix + self.get_key_for_task(task_id) for task_id in ids)
@@ -171,7 +186,7 @@ class Backend(KeyValueStoreBackend):
             self._cache.pop(task_id, None)
 
     def _has_older_worker(self) -> bool:
-        # The broker may be elsewhere, and this user may have rights only for results.
+        # The broker may be a different system, in which case this user may only have permission to access results.
         with suppress(Denied):
             return Queues(self.url or "", self.app.conf.broker_transport_options).has_older_worker()
         return False
@@ -182,7 +197,7 @@ class Backend(KeyValueStoreBackend):
             raise NotImplementedError("no task was added: this chord is polled, or has counted the calling task before")
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
-        """Counts a part whose result is ignored. `store_result` has counted any other."""
+        """Counts a chord part whose result is ignored. All other parts were already counted by `store_result`."""
         with patient_in_worker():
             self.chords.end_part(request.id, self.chords.places_of(request.id), state, result)
 
@@ -197,7 +212,11 @@ class Backend(KeyValueStoreBackend):
         on_interval: Callable[[], None] | None = None,
         **options: Any,
     ) -> Iterator[Any]:
-        """Celery's own version reports no progress, and does not count the time for which calls wait in an outage."""
+        """Yields the results of several tasks as they become ready.
+
+        Unlike Celery's implementation, this reports progress, and counts time spent blocked in an outage towards the
+        timeout.
+        """
         end = math.inf if timeout is None else time.monotonic() + timeout
         reported: dict[str, bytes | None] = dict.fromkeys(task_ids)
 
@@ -221,7 +240,7 @@ class Backend(KeyValueStoreBackend):
     def wait_for_pending(
         self, result: Any, *arguments: Any, callback: Any = None, propagate: bool = True, **options: Any
     ) -> Any:
-        """Celery's own version refuses `on_message`."""
+        """Waits for a task's result. Unlike Celery's implementation, this supports `on_message`."""
         result._maybe_set_cache(self.wait_for(result.id, *arguments, **options))
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -234,7 +253,7 @@ class Backend(KeyValueStoreBackend):
         on_interval: Callable[[], None] | None = None,
         on_message: Callable[[Any], None] | None = None,
     ) -> Any:
-        """Watches the result's key, where Celery's own version polls it. An outage is only a longer wait."""
+        """Waits for a task's result by watching its key instead of polling. An outage only prolongs the wait."""
         self._ensure_not_eager()
         key = self._prefix + self.get_key_for_task(task_id)
         end = math.inf if timeout is None else time.monotonic() + timeout
@@ -242,14 +261,14 @@ class Backend(KeyValueStoreBackend):
         last = None
         with closing(self._values(key, end, interval or 0.5)) as values:
             for value in values:
-                # The watch begins with the value that was just read.
+                # Skip duplicates: the watch starts by reporting the value that was just read.
                 if value is not None and value != last:
                     last = value
                     meta = self.decode_result(value)
                     if on_message is not None:
                         on_message(meta)
 
-                    # Callers expect the error of a chord's part, which `on_interval` raises, and not the body's.
+                    # Callers expect the failed chord part's exception, which `on_interval` raises, not the body's.
                     if meta["status"] in states.PROPAGATE_STATES:
                         _go_on(math.inf, on_interval)
                     if meta["status"] in states.READY_STATES:
@@ -257,13 +276,13 @@ class Backend(KeyValueStoreBackend):
                 _go_on(end, on_interval)
 
     def _values(self, key: bytes, end: float, interval: float) -> Generator[bytes | None, None, None]:
-        """The present value of a key and each later one, with `None` after each interval without one."""
+        """Yields a key's current value and then each new value. Yields `None` after each `interval` without one."""
         watch = None
         while True:
             left = max(end - time.monotonic(), 0)
             try:
                 if watch is None:
-                    # Even without time left, a result that is ready must be found.
+                    # Even if the deadline has passed, allow enough time to read a result that is already available.
                     timeout = min(max(left, _CALL_SECS_MIN), _CALL_SECS_MAX)
                     entry = self._kv.get(key, timeout=timeout)
                     yield None if entry is None else entry.value
@@ -289,11 +308,14 @@ def _ending() -> Iterator[None]:
 
 
 def _count_own_state(task: Any, task_id: str, state: str | None = None, retval: Any = None, **_: Any) -> None:
-    """Counts a part that has set its final state itself, and kept Celery from storing one by `Ignore` or `Reject`."""
+    """Counts a chord part that set its own final state and then raised `Ignore` or `Reject`.
+
+    Celery doesn't store a result in that case.
+    """
     if state not in (states.IGNORED, states.REJECTED) or task.request.is_eager or not isinstance(task.backend, Backend):
         return
 
-    # Another run with this id follows. `Task.replace` says so only by these words.
+    # The task will run again with the same id. `Task.replace` indicates this only through the exception message.
     if getattr(retval, "requeue", False) or str(retval) == "Replaced by new task":
         return
 
@@ -309,11 +331,11 @@ signals.task_postrun.connect(_count_own_state)
 
 
 def _go_on(end: float, on_interval: Callable[[], None] | None) -> None:
-    """Runs between two looks for a result, and ends the wait when its time is over."""
+    """Runs between two checks for a result. Raises Celery's `TimeoutError` if the deadline `end` has passed."""
     if time.monotonic() >= end:
         raise CeleryTimeoutError("The operation timed out.")
 
-    # For a chain it reads the results of the earlier tasks.
+    # For a chain, `on_interval` reads the results of the preceding tasks, which can fail during an outage.
     if on_interval is not None:
         with _outlasting():
             on_interval()

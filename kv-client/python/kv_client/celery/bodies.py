@@ -1,7 +1,7 @@
-"""Chooses the format in which the body of a chord waits for its parts.
+"""Chooses the serializer for storing a chord's body until the chord's parts have finished.
 
-A body is stored whole, with its inner tasks, callbacks and errbacks. Each of those may name another serializer, and
-none must change the arguments of the others.
+The body is stored as a whole, including its nested tasks, callbacks and errbacks. Each of these may specify a different
+serializer, and one task's serializer must not alter the arguments of another task.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Serialized(NamedTuple):
 
 
 def serialized(body: Any, app: Any) -> Serialized:
-    """Uses only serializers that the body's tasks or the application name."""
+    """Serializes a chord's body, using only serializers that the body's tasks or the application specify."""
     default = app.conf.task_serializer
     names = [_serializer_of(task, app) or default for task in _tasks_in(body)]
 
@@ -34,13 +34,14 @@ def serialized(body: Any, app: Any) -> Serialized:
     if not forms:
         raise errors[0]
 
-    # The worker of a part reads the body, and may accept less than the worker that runs it.
+    # The body is deserialized by a worker that ran one of the parts, which may accept fewer content types than the
+    # worker that runs the body.
     accepted = serialization.prepare_accept_content(app.conf.accept_content)
     readable = {name: form for name, form in forms.items() if accepted is None or form.content_type in accepted}
     if not readable:
         return forms.get(default) or next(iter(forms.values()))
 
-    # Pickle also keeps what a comparison misses, such as the class of an `IntEnum`.
+    # Prefer pickle, which also preserves details that an equality check misses, such as the class of an `IntEnum`.
     if "pickle" in readable:
         return readable["pickle"]
 
@@ -59,7 +60,7 @@ def _keeps_arguments(form: Serialized, body: Any) -> bool:
         copy = serialization.loads(form.payload, form.content_type, form.encoding, accept=[form.content_type])
         return _arguments_in(copy) == _arguments_in(body)
     except Exception:
-        # The comparison runs the application's code. That of an array raises.
+        # The comparison runs application code, which may raise. Comparing arrays does, for example.
         return False
 
 
@@ -69,7 +70,7 @@ def _arguments_in(body: Any) -> list[object]:
 
 
 def _tasks_in(canvas: Any) -> Iterator[Any]:
-    """All signatures in a signature or a list of them. A task that gets the chord's results comes first."""
+    """Yields all signatures nested in a signature or list, starting with a task that receives the chord's results."""
     if not isinstance(canvas, dict):
         for signature in canvas if isinstance(canvas, list | tuple) else ():
             yield from _tasks_in(signature)

@@ -1,4 +1,4 @@
-"""The calls that a connection has under way: claims and settlements, on one waiter and without a thread of Python."""
+"""Tracks a connection's in-flight claims and settlements. They share one waiter, and need no Python thread."""
 
 from __future__ import annotations
 
@@ -20,44 +20,45 @@ logger = logging.getLogger("kv_client.celery")
 
 Verdict = Literal["ack", "retry_after", "release"]
 
-# A claim waits only so long, since the room for which it has asked may be gone by then.
+# Maximum time that a claim waits for messages. After that, the prefetch capacity it was sized for may be gone.
 _CLAIM_WAIT_SECS = 1
-# The pause after a call that has failed.
+# Backoff after a failed call.
 PAUSE_SECS = 1
-# Each claim and each settlement costs the nodes a sync. So a claim that has emptied its queue is followed by this
-# pause, and acknowledgements wait as long. A steady stream of tasks then shares those syncs. A backlog meets no pause.
+# Batching delay. Each claim and each settlement costs an fsync on the nodes, so the consumer pauses this long after a
+# claim that emptied its queue, and buffers acknowledgements for the same time. A steady stream of tasks then shares
+# those fsyncs. Claims are not delayed while there is a backlog.
 _GATHER_SECS = 0.02
-# A consumer counts the dead messages of its queue so often.
+# Interval at which a consumer counts its queue's dead messages.
 _DEAD_COUNT_SECS = 5
 
 
 @dataclass(eq=False)
 class Feed:
-    """The consumer of one queue."""
+    """The state of a channel's consumer for one queue."""
 
     queue: str
     topic: Topic
     consumer: Consumer | None
-    """`None` while the queue is deleted, or not declared yet."""
+    """The kv consumer, or `None` while the queue is deleted or not yet declared."""
     no_ack: bool
     callback: Callable[[Any], None]
     claimed: deque[_native.Delivery] = field(default_factory=deque)
-    """The deliveries that kombu has not got yet."""
+    """Claimed deliveries that have not been passed to kombu yet."""
     claimed_at: float = 0
     claim: int | None = None
-    """The number of the claim that is under way."""
+    """The waiter's call number for the claim in flight, if there is one."""
     count: int = 0
-    """The number of messages for which that claim has asked."""
+    """Number of messages requested by the claim in flight."""
     paused_until: float = 0
     began: float = field(default_factory=time.time)
     dead: int | None = None
-    """The result of a count of dead messages, until the channel has taken it."""
+    """The latest count of dead messages, or `None` once the channel has processed it."""
     next_dead_count: float = 0
     reported_dead: int | None = None
-    """The number of dead messages at the last report."""
+    """Number of dead messages at the time of the last report."""
     reported_at: float = 0
     error: Exception | None = None
-    """An error that can't pass. The connection raises it."""
+    """A permanent error from a claim, which the connection will raise."""
 
 
 @dataclass(eq=False)
@@ -67,7 +68,10 @@ class _DeadCount:
 
 @dataclass(eq=False)
 class _Settlement:
-    """One verdict for some deliveries. The runtime keeps them from other workers until it has arrived."""
+    """A batch of deliveries to settle in the same way, for example by acknowledging them.
+
+    The native runtime keeps them hidden from other workers until the settlement reaches the cluster.
+    """
 
     topic: Topic
     verdict: Verdict
@@ -80,14 +84,17 @@ class _Settlement:
         return _native.settle(self.topic._client, (self.topic.name, GROUP), ids, self.verdict, self.pause)
 
     def report_late(self, late: list[str]) -> None:
-        # A repetition is late if the first try has arrived.
+        # A retry is reported as late if the first attempt succeeded, so don't warn about retries.
         if late and self.verdict == "ack" and not self.is_repeated:
             message = "%d acknowledgements in %s came too late; their tasks were purged, or run twice"
             logger.warning(message, len(late), self.topic.name)
 
 
 class Calls:
-    """Only the thread that consumes may claim and collect. Pools may settle from any thread."""
+    """The in-flight calls of one connection.
+
+    Only the consuming thread may call `claim` and `collect`. Worker pools may call `settle` from any thread.
+    """
 
     def __init__(self) -> None:
         self.waiter = Waiter(blocks=False)
@@ -98,13 +105,14 @@ class Calls:
         self._gathered_until: float | None = None
 
     def claim(self, feed: Feed, count: int) -> None:
-        """Begins a claim, unless the feed has one under way or has to pause."""
+        """Starts a claim, unless the feed already has one in flight or is paused."""
         is_paused = feed.error is not None or time.monotonic() < feed.paused_until
         if feed.consumer is None or feed.claim is not None or is_paused:
             return
 
         with self._lock:
-            # After an outage a claim could overtake the acknowledgement of a task, and so run that task again.
+            # Don't claim while a settlement is being retried. After an outage, the claim could overtake a task's
+            # acknowledgement and run the task again.
             calls = [*self._unsent.values(), *self._under_way.values()]
             repeated = (call for call in calls if isinstance(call, _Settlement) and call.is_repeated)
             if not any(settlement.topic.name == feed.topic.name for settlement in repeated):
@@ -113,7 +121,7 @@ class Calls:
                 self._under_way[feed.claim] = feed
 
     def count_dead(self, feed: Feed) -> None:
-        """Begins a count of the feed's dead messages, if one is due."""
+        """Starts counting the feed's dead messages, if a count is due."""
         if time.monotonic() >= feed.next_dead_count:
             feed.next_dead_count = time.monotonic() + _DEAD_COUNT_SECS
             with self._lock:
@@ -121,7 +129,7 @@ class Calls:
                 self._under_way[number] = _DeadCount(feed)
 
     def cancel(self, feed: Feed) -> None:
-        """Ends the claims of a feed. The deliveries that kombu has not got are released."""
+        """Cancels a feed's claim, closes its consumer, and releases the deliveries not yet passed to kombu."""
         with self._lock:
             if feed.claim is not None:
                 self.waiter.calls.cancel(feed.claim)
@@ -134,14 +142,14 @@ class Calls:
     def settle(
         self, topic: Topic, verdict: Verdict, pause: float, deliveries: list[Delivery], *, is_repeated: bool = False
     ) -> None:
-        """Adds a verdict to those that the next `send` takes."""
+        """Queues a settlement for the next call to `send`."""
         with self._lock:
             settlement = self._unsent.setdefault((topic.name, verdict, pause), _Settlement(topic, verdict, pause))
             settlement.deliveries += deliveries
             settlement.is_repeated |= is_repeated
 
     def send_soon(self) -> None:
-        """The same as `send`, once further verdicts have had time to join."""
+        """Calls `send` once the queued settlements have waited for the batching delay."""
         with self._lock:
             if self._gathered_until is None and self._unsent:
                 self._gathered_until = self.wake_after(_GATHER_SECS)
@@ -149,13 +157,13 @@ class Calls:
                 self.send()
 
     def wake_after(self, secs: float) -> float:
-        """Makes the socket readable after this time, and returns that moment."""
+        """Makes the waiter's socket readable after `secs` seconds, and returns that time on the monotonic clock."""
         moment = time.monotonic() + secs
         self.waiter.calls.start(_native.sleep(secs))
         return moment
 
     def send(self) -> None:
-        """Begins the settlements that wait."""
+        """Starts sending the queued settlements, unless sending is paused after a failure."""
         with self._lock:
             self._gathered_until = None
             while self._unsent and time.monotonic() >= self._paused_until:
@@ -164,7 +172,7 @@ class Calls:
                 del self._unsent[key]
 
     def collect(self, timeout: float) -> None:
-        """Takes the results of the calls that have ended, after waiting up to so long for one."""
+        """Processes the results of completed calls, waiting up to `timeout` seconds for a call to complete."""
         self.waiter.socket.settimeout(timeout)
         try:
             ended = self.waiter.take()
@@ -173,14 +181,14 @@ class Calls:
 
         with self._lock:
             for number, has_succeeded, result in ended:
-                # A wake-up has no owner, and another thread may have cancelled a call just now.
+                # There is no owner for a `wake_after` timer, or for a call that another thread just cancelled.
                 owner = self._under_way.pop(number, None)
                 if isinstance(owner, Feed):
                     self._end_claim(owner, has_succeeded, result)
                 elif isinstance(owner, _Settlement):
                     self._end_settlement(owner, has_succeeded, result)
                 elif owner is not None and has_succeeded:
-                    # A failed count needs no report, since the feed's claims meet the same error.
+                    # A failed count doesn't need to be reported, because the feed's claims get the same error.
                     group = status_of(owner.feed.topic.name, result).groups.get(GROUP)
                     owner.feed.dead = None if group is None else group.dead
 
@@ -190,14 +198,15 @@ class Calls:
             feed.claimed.extend(result)
             feed.claimed_at = time.monotonic()
 
-            # Control messages come without acknowledgements. A pause would let a task overtake its revocation.
+            # Don't pause for control messages, which are consumed without acknowledgements. A pause would let a task
+            # overtake its revocation.
             if 0 < len(result) < feed.count and not feed.no_ack:
                 feed.paused_until = self.wake_after(_GATHER_SECS)
         elif isinstance(result, NotFound):
             logger.warning("the queue %r was deleted, and is declared again", feed.queue)
             feed.consumer = None
         elif isinstance(result, KvError) and result.may_pass:
-            # A new connection would give the running tasks to other workers, so this one outlasts the outage.
+            # Retry on this connection, because reconnecting would hand the running tasks to other workers.
             logger.warning("the queue %r can't be read for now: %s", feed.queue, result)
             feed.paused_until = time.monotonic() + PAUSE_SECS
         else:
@@ -214,12 +223,13 @@ class Calls:
             logger.error("a settlement in %s has failed, so its tasks come again: %s", settlement.topic.name, result)
 
     def flush(self) -> None:
-        """Waits until all verdicts have arrived, or have failed once more."""
+        """Sends all outstanding settlements and waits for them. A settlement that fails here is not retried."""
         with self._lock:
             settlements = list(self._unsent.values())
             self._unsent.clear()
 
-            # Another thread may be waiting on the socket, so those under way are sent again by a wait of their own.
+            # Another thread may be waiting on the socket, so cancel in-flight settlements and resend them with a
+            # separate waiter.
             for number, owner in list(self._under_way.items()):
                 if isinstance(owner, _Settlement):
                     self.waiter.calls.cancel(number)

@@ -1,4 +1,4 @@
-"""A channel of kombu: it publishes, consumes and settles."""
+"""The kombu channel, which publishes, consumes and settles messages."""
 
 from __future__ import annotations
 
@@ -25,33 +25,35 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("kv_client.celery")
 
-# Most messages of one claim.
+# Maximum number of messages per claim.
 _CLAIM_MAX = 128
-# Messages that were claimed and find no room go back after this time.
+# Claimed messages that exceed the prefetch limit are released after this time.
 _SURPLUS_SECS = 1
-# The pause before a requeued message is due, by its attempts. Without pauses it would use them up in a moment.
+# Redelivery delay for a requeued message, by attempt number. Without a delay, the message would use up its attempts
+# almost immediately.
 _REQUEUE_SECS = (0.001, 0.1, 0.2, 0.5, 1, 1, 2)
-# The clocks of publishers and workers may differ by so much.
+# Maximum assumed clock skew between publishers and workers.
 _CLOCK_SKEW_SECS = 5
-# Celery forgets a revocation after some hours, so it is looked up for a task that has waited for this time.
+# If a task has been queued for this long, check the cluster for a revocation, because Celery expires its in-memory
+# revocations after a few hours.
 _LONG_WAIT_SECS = 600
 
 
 class Channel(virtual.Channel):
-    """Its methods are those of AMQP, which kombu calls."""
+    """A kombu channel backed by kv. It implements the AMQP-style methods that kombu calls."""
 
     supports_fanout = True
-    # kombu would publish copies of the messages that are not acknowledged.
+    # Otherwise kombu would republish copies of unacknowledged messages.
     do_restore = False
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
-        # kombu clears `connection` when the channel closes.
+        # Keep a separate reference, because kombu clears `connection` when the channel closes.
         self._transport = connection
         self.forget()
 
     def forget(self) -> None:
-        """Drops its consumers and messages without a verdict, as the child of a fork must."""
+        """Drops the channel's consumers and messages without settling them, as required in a forked child."""
         self.feeds: dict[str, Feed] = {}
         self._getters: dict[str, Consumer] = {}
         self._unacknowledged: dict[str, tuple[Topic, Delivery]] = {}
@@ -71,7 +73,8 @@ class Channel(virtual.Channel):
         self._transport.declarations.declare(queue, is_temporary=bool(auto_delete))
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        # A passive declaration only looks. kombu's own would create the queue, and take a lease on it.
+        # A passive declaration must only check that the queue exists. With these options, kombu's implementation would
+        # create the queue and take a lease on it.
         return super().queue_declare(queue, passive, **({} if passive else options))
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
@@ -87,12 +90,12 @@ class Channel(virtual.Channel):
         if if_empty and self._size(queue):
             return
 
-        # A consumer would declare its queue again.
+        # Cancel the queue's consumers first, or they would redeclare it.
         self._getters.pop(queue, None)
         for tag in [tag for tag, feed in self.feeds.items() if feed.queue == queue]:
             self.basic_cancel(tag)
         self._transport.declarations.delete(queue)
-        # kombu would skip the next declaration of this queue.
+        # Clear kombu's cache, or it would skip the next declaration of this queue.
         self._transport.client.declared_entities.clear()
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
@@ -128,7 +131,8 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **_: Any
     ) -> None:
-        # A control queue may still have the commands for this worker's predecessor.
+        # Wait for a postponed declaration if the queue doesn't exist or is a control queue, which may still contain
+        # commands for this worker's predecessor.
         must_wait = queue in self._transport.declarations.postponed and (
             is_control(queue) or not self._has_queue(queue)
         )
@@ -143,7 +147,7 @@ class Channel(virtual.Channel):
             self._transport.calls.cancel(feed)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
-        # A message that was just requeued must be found.
+        # Flush pending settlements, so that a message that was just requeued is found.
         self._transport.calls.flush()
 
         try:
@@ -168,14 +172,15 @@ class Channel(virtual.Channel):
                 return topic.consume(GROUP, visibility=self._queues.visibility, hold=self._queues.hold)
 
     def claim(self) -> None:
-        """Asks each queue for its share of the room that the prefetch leaves."""
+        """Starts a claim on each queue for its share of the remaining prefetch capacity."""
         feeds = list(self.feeds.values())
         room = self._room() - sum(len(feed.claimed) for feed in feeds if not feed.no_ack)
         for feed in feeds:
             if feed.consumer is None:
                 self._restore_feed(feed)
             elif feed.claimed:
-                # Claims in several queues may bring more than there is room for. Another worker may be idle.
+                # Concurrent claims on several queues can exceed the prefetch limit. Release the surplus, because
+                # another worker may be idle.
                 if time.monotonic() > feed.claimed_at + _SURPLUS_SECS:
                     feed.claimed.clear()
             elif feed.no_ack:
@@ -184,7 +189,10 @@ class Channel(virtual.Channel):
                 self._transport.calls.claim(feed, min(max(room // len(feeds), 1), _CLAIM_MAX))
 
     def _restore_feed(self, feed: Feed) -> None:
-        """Goes on with a queue that was deleted. On an error Celery would reconnect, and give its tasks away."""
+        """Redeclares a deleted queue and resumes consuming from it.
+
+        Temporary errors are only logged. Raising them would make Celery reconnect and lose its tasks to other workers.
+        """
         if time.monotonic() < feed.paused_until or feed.queue in self._transport.declarations.postponed:
             return
         try:
@@ -198,14 +206,15 @@ class Channel(virtual.Channel):
             feed.paused_until = time.monotonic() + PAUSE_SECS
 
     def report_dead(self) -> None:
-        """Looks for the messages of its queues that the cluster has given up."""
+        """Checks the consumed queues for messages that the cluster has marked dead, and reports them."""
         for feed in [feed for feed in self.feeds.values() if not feed.no_ack]:
             self._transport.calls.count_dead(feed)
             count, feed.dead = feed.dead, None
             if count is None:
                 continue
 
-            # The same number may stand for other messages, and another worker may have died during its report.
+            # Recheck periodically even if the count is unchanged: the messages may be different ones, or another worker
+            # may have died while reporting them.
             is_stale = count > 0 and time.monotonic() > feed.reported_at + self._queues.lease
             if count == feed.reported_dead and not is_stale:
                 continue
@@ -222,10 +231,10 @@ class Channel(virtual.Channel):
         return prefetch - len(self._unacknowledged) if prefetch else _CLAIM_MAX * len(self.feeds)
 
     def deliver_one(self) -> bool:
-        """Gives kombu a claimed message, and says whether there was one. Raises the error of a feed that has ended."""
+        """Passes one claimed message to kombu and returns whether there was one. Raises a feed's permanent error."""
         for tag, feed in list(self.feeds.items()):
             if feed.error is not None:
-                # A channel that lives on tries again.
+                # Clear the error, so that the feed retries if the channel stays open.
                 error, feed.error = feed.error, None
                 raise error
 
@@ -236,9 +245,9 @@ class Channel(virtual.Channel):
 
                 delivery = hand_out(native)
                 if (message := self._receive(feed.queue, delivery, feed.no_ack)) is not None:
-                    # The other queues go first next time.
+                    # Move this feed to the end, so that the other queues go first next time.
                     self.feeds[tag] = self.feeds.pop(tag)
-                    # The callback may run a long task, and no acknowledgement must wait for that.
+                    # Send pending acknowledgements now, because the callback may run a long task.
                     if not feed.no_ack:
                         self._transport.calls.send()
                     self._recall_revocation(feed, delivery, message)
@@ -247,7 +256,10 @@ class Channel(virtual.Channel):
         return False
 
     def _recall_revocation(self, feed: Feed, delivery: Delivery, message: Any) -> None:
-        """Reads a task's revocation if this worker may have missed or forgotten it. Other tasks cost no read."""
+        """Checks the cluster for a task's revocation, but only if this worker may have missed or expired it.
+
+        Other tasks don't incur a read.
+        """
         headers = message.headers
         if worker_app() is None or not isinstance(headers, dict) or not isinstance(headers.get("id"), str):
             return
@@ -257,10 +269,10 @@ class Channel(virtual.Channel):
         has_waited = published < max(listening_since, time.time() - _LONG_WAIT_SECS)
 
         if headers.get("parent_id") or headers.get("retries"):
-            # It had its id, and could be revoked, long before another task published it.
+            # The task's id may have been assigned, and revoked, long before another task published it.
             published = 0
         elif headers.get("eta"):
-            # The tasks of release 0.1.3 lack this field.
+            # Tasks published by release 0.1.3 don't have this field.
             stated = message.properties.get("published")
             published = stated if isinstance(stated, float) else 0
         elif not has_waited and not headers.get("stamps"):
@@ -268,10 +280,13 @@ class Channel(virtual.Channel):
         revocations.recall(self._queues, headers, published, listening_since)
 
     def _receive(self, queue: str, delivery: Delivery, no_ack: bool) -> Any:
-        """The message of kombu for a delivery; `None` if that is no envelope, or this channel has it already."""
+        """Converts a delivery to a kombu message.
+
+        Returns `None` if the payload is not a valid kombu envelope, or if this channel already holds the message.
+        """
         try:
             envelope = json.loads(delivery.value)
-            # The tag in the envelope alone would be the same in all queues of a fanout.
+            # The envelope's own tag is not unique, because it is the same in every queue of a fanout.
             tag = f"{queue}/{delivery.partition}/{delivery.offset}/{envelope['properties']['delivery_tag']}"
             envelope["properties"]["delivery_tag"] = tag
             envelope["properties"].setdefault("delivery_info", {})["redelivered"] = delivery.attempts > 1
@@ -280,7 +295,8 @@ class Channel(virtual.Channel):
             _declare_dead(queue, delivery, f"it is no envelope of kombu: {error!r}")
             return None
 
-        # After a long outage a task may come again while it still runs here. That run then settles the new delivery.
+        # After a long outage, a task may be redelivered while it is still running here. The running task then settles
+        # the new delivery.
         is_running = tag in self._unacknowledged
         self._unacknowledged[tag] = (self._queues.topic(queue), delivery)
         if no_ack:
@@ -324,7 +340,7 @@ def _declare_dead(queue: str, delivery: Delivery, reason: str) -> None:
     try:
         delivery.fail(reason, dead=True)
     except Invalid:
-        # A cluster below level 4 refuses that. There the message comes again until it has used up its attempts.
+        # Clusters below feature level 4 reject this. There, the message is redelivered until it runs out of attempts.
         pass
     except KvError as error:
         logger.warning("that message comes again, since it can't be declared dead: %s", error)

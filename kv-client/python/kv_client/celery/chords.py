@@ -1,15 +1,16 @@
-"""Counts the parts of chords. The process that stores the last part's result sends the body.
+"""Tracks the completion of chords. The process that stores the result of the last part (header task) sends the body.
 
-| key below `N/results/chords/` | value |
+| key under `NAMESPACE/results/chords/` | value |
 |---|---|
-| `{CHORD}/head` | a line of JSON with the header's shape and the body's format, and then the body |
-| `{CHORD}/left` | the number of parts that have not ended |
-| `{CHORD}/parts/PLACE` | the id, state and result of a part that has ended |
-| `{CHORD}/lock` | held while the body is sent |
-| `tasks/{TASK}/CHORD/PLACE` | the chord waits for this task: nothing, or `running` if its stored result is early |
+| `{CHORD}/head` | a line of JSON with the header's shape and the body's format, followed by the body |
+| `{CHORD}/left` | the number of unfinished parts |
+| `{CHORD}/parts/PLACE` | the id, state and result of the finished part at position `PLACE` |
+| `{CHORD}/lock` | a lock that is held while the body is being sent |
+| `tasks/{TASK}/CHORD/PLACE` | marks a task the chord waits for: empty, or `running` if it stored a final state early |
 
-A chord has its own copy of each result, so results may expire or be ignored. It finds its parts by their ids, because
-Celery names no chord when it fails an unknown task, or the body of an inner chord. These are stored formats.
+A chord keeps its own copy of each result, so the results themselves may expire or be ignored. Parts are looked up by
+task id, because Celery doesn't identify the chord when it fails an unknown task or the body of a nested chord. These
+keys and values are persistent formats.
 """
 
 from __future__ import annotations
@@ -37,25 +38,25 @@ from kv_client.celery.queues import Queues, quoted
 
 logger = logging.getLogger("kv_client.celery")
 
-# The keys of a chord that never ends, as after a purge, expire after this time.
+# Default time to live of a chord's keys. It cleans up chords that never finish, for example after a purge.
 _TTL_SECS = 365 * 24 * 3_600
-# A sender that keeps the lock for so long is alive, and needs no help.
+# Maximum wait for a chord's lock. A process that holds the lock this long is alive, and will send the body itself.
 _LOCK_WAIT_SECS = 60
-# A sweep holds up its worker, so it leaves further parts to the next one.
+# Maximum number of parts checked per sweep. A sweep blocks its worker, so the rest is left for the next sweep.
 _SWEPT_MAX = 256
 
 _RUNNING = b"running"
 
 
 def tasks_of(result: Any) -> list[str]:
-    """The tasks of a result in their order, through all inner groups."""
+    """Returns the task ids in a result, in order, flattening any nested groups."""
     if isinstance(result, ResultSet):
         return [task_id for inner in result.results for task_id in tasks_of(inner)]
     return [result.id]
 
 
 class Chords:
-    """The chords of one result backend. Each step may be repeated by a task that is delivered again."""
+    """Manages the chords of one result backend. Every step is safe to repeat when a task is redelivered."""
 
     def __init__(self, backend: Any, prefix: str) -> None:
         self._backend = backend
@@ -76,18 +77,18 @@ class Chords:
         return f"{self._prefix}tasks/{{{quoted(str(task_id))}}}/"
 
     def places_of(self, task_id: str, *, unless_running: bool = False) -> list[list[str]]:
-        """Each chord that waits for a task, with the task's place in it."""
+        """Returns a `[chord id, position]` pair for each position at which a chord is waiting for the task."""
         entries = self._kv.scan(self._task_prefix(task_id))
         return [one.key.decode().split("/")[-2:] for one in entries if not (unless_running and one.value == _RUNNING)]
 
     def mark_running(self, task_id: str) -> None:
-        """Keeps sweeps from counting a task that is about to store a final state before its end."""
+        """Marks a task as still running, so that sweeps don't count it when it stores a final state early."""
         for entry in self._kv.scan(self._task_prefix(task_id)):
             with suppress(Conflict):
                 self._kv.put(entry.key, _RUNNING, if_revision=entry.revision, keep_ttl=True)
 
     def begin(self, header: Any, body: Any, not_before: float) -> None:
-        """Stores a chord before its first part is sent. `not_before` is the earliest Unix time for its body."""
+        """Stores a chord before its first part is sent. `not_before` is the earliest Unix time to run the body."""
         chord = uuid.uuid4().hex
         ids = tasks_of(header)
         content_type, encoding, payload = serialized(body, self._backend.app)
@@ -102,39 +103,39 @@ class Chords:
         self._kv.put_many(awaited, ttl=self._ttl)
 
     def extend(self, running_id: str, result: Any) -> bool:
-        """Adds tasks to the chord of a running part, and says whether there is such a chord."""
+        """Adds tasks to the chord that a running task is part of. Returns whether there is such a chord."""
         places = self.places_of(running_id)
         for chord, _ in places:
             for task_id in tasks_of(result):
-                # It sorts behind the header's places, and behind earlier additions.
+                # This position sorts after the header's positions and after earlier additions.
                 place = f"added-{time.time_ns()}-{uuid.uuid4().hex}"
                 steps = Transaction().increment(self._key(chord, "left"))
                 self._kv.transact(steps.put(f"{self._task_prefix(task_id)}{chord}/{place}", b"", ttl=self._ttl))
         return bool(places)
 
     def end_part(self, task_id: str, places: list[list[str]], state: str, result: Any) -> None:
-        """Counts a task that has ended, in each of its places."""
+        """Counts a finished task at each of its chord positions, and sends the body of any completed chord."""
         for chord, place in places:
             part = self._backend.encode([str(task_id), state, self._backend.encode_result(result, state)])
             if self._count(chord, place, part):
                 self._finish(chord)
 
-            # Only now, so that the task's next delivery finishes the chord if this process dies. The task need not
-            # wait for a sync, since a part that is found again changes nothing.
+            # Delete the marker last, so that the redelivered task finishes the chord if this process dies. The delete
+            # doesn't have to wait for an fsync, because processing a part again has no effect.
             self._kv.delete(f"{self._task_prefix(task_id)}{chord}/{place}", durability="async")
 
     def break_chain(self, steps: Any, error: BaseException) -> None:
-        """Counts the remaining steps of a chain as failed, since they will never run.
+        """Counts the remaining steps of a chain as failed, because they will never run.
 
-        Celery does not do that after a revocation. Before 5.7, it also misses the steps that follow a group.
+        Celery doesn't do this after a revocation. Before version 5.7, it also misses the steps that follow a group.
         """
         for task_id in _ids_of(steps or ()):
             self.end_part(task_id, self.places_of(task_id), states.FAILURE, error)
 
     def sweep(self, queues: Queues) -> bool:
-        """Counts the parts whose workers have stored a result and then died, or are of release 0.1.3.
+        """Counts parts that have a result but were never counted, because their worker died or runs release 0.1.3.
 
-        Returns whether more parts are left to look at.
+        Returns whether there are more parts to check.
         """
         entries = list(self._kv.scan(f"{self._prefix}tasks/", after=self._swept_until, limit=_SWEPT_MAX))
         self._swept_until = entries[-1].key if len(entries) == _SWEPT_MAX else None
@@ -143,7 +144,7 @@ class Chords:
         for task_id, value in zip(ids, self._backend.mget(map(self._backend.get_key_for_task, ids)), strict=True):
             try:
                 if value is not None and (meta := self._backend.decode_result(value))["status"] in states.READY_STATES:
-                    # The count waits out an outage, but must not begin on a full disk.
+                    # Counting blocks until an outage is over, so make sure first that the disk isn't full.
                     queues.check_room()
                     with patient_in_worker():
                         places = self.places_of(task_id, unless_running=True)
@@ -155,12 +156,12 @@ class Chords:
         return self._swept_until is not None
 
     def _count(self, chord: str, place: str, part: bytes | str) -> bool:
-        """Stores and counts a part unless it was counted before. Returns whether none is left."""
+        """Stores and counts a part, unless it was already counted. Returns whether all parts have finished."""
         head_key = self._key(chord, "head")
         left_key = self._key(chord, "left")
         part_key = self._key(chord, f"parts/{place}")
 
-        # A head can be large, and only its revision matters here.
+        # Use a keys-only scan, because the head can be large and only its revision is needed.
         heads = list(self._kv.scan(head_key, keys_only=True))
         if not heads:
             return False
@@ -176,7 +177,7 @@ class Chords:
         return left is not None and left.number() == 0
 
     def _finish(self, chord: str) -> None:
-        # A part that runs twice may get here beside the last part.
+        # A part that runs twice may get here concurrently with the last part.
         with suppress(Conflict), self._kv.lock(self._key(chord, "lock"), wait=_LOCK_WAIT_SECS):
             if (head := self._kv.get(self._key(chord, "head"))) is not None:
                 self._send_body(chord, head.value)
@@ -195,7 +196,7 @@ class Chords:
         options = {"countdown": countdown} if countdown > 0 else {}
         try:
             results = map(self._result_of, parts)
-            # The results that the shape leaves over are those of added parts.
+            # Any results left over after filling the header's shape belong to parts that were added later.
             body.apply_async(([*_fill(fields["shape"], results), *results],), **options)
         except Exception as error:
             logger.exception("the chord with the body %s has failed", body.id)
@@ -207,13 +208,13 @@ class Chords:
         task_id, state, result = self._backend.decode(part)
         if state in states.PROPAGATE_STATES:
             cause = self._backend.exception_to_python(result)
-            # Programs find the failed task by these words, which all of Celery's backends use.
+            # All Celery backends use this wording, and applications parse it to find the failed task.
             raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
         return result
 
 
 def _ids_of(signatures: Any) -> Iterator[str]:
-    """The tasks that an outer chord may wait for. Of an inner chord, that is only the body."""
+    """Yields the ids of the tasks that an outer chord may be waiting for. For a nested chord, that is only its body."""
     for signature in signatures:
         match signature:
             case {"subtask_type": "chord", "kwargs": {"body": body}}:
@@ -225,7 +226,7 @@ def _ids_of(signatures: Any) -> Iterator[str]:
 
 
 def _shape_of(result: Any) -> Any:
-    """A list for each group, and 0 for each task."""
+    """Returns the nesting structure of a result: a list for each group, and 0 for each task."""
     return [_shape_of(inner) for inner in result.results] if isinstance(result, ResultSet) else 0
 
 

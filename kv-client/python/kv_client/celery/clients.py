@@ -1,4 +1,4 @@
-"""Chooses the client for a call: one that waits out an outage wherever a worker could not repeat the call."""
+"""Selects the client for a call. Calls that a worker can't retry get a long timeout, so that they survive outages."""
 
 from __future__ import annotations
 
@@ -24,19 +24,20 @@ def _note_worker(sender: Any, **_: Any) -> None:
     _worker_app = sender.app
 
 
-# A worker loads its transport before the first signal. With another broker, it loads the backend before the second.
+# A worker loads its transport before `worker_init`. With a different broker, it loads the backend before
+# `worker_ready`.
 signals.worker_init.connect(_note_worker)
 signals.worker_ready.connect(_note_worker)
 
 
 def worker_app() -> Any:
-    """The application whose worker this process belongs to; `None` in any other program."""
+    """Returns the Celery application of the worker that this process belongs to, or `None` outside a worker."""
     return _worker_app
 
 
 @contextmanager
 def patient_in_worker() -> Iterator[None]:
-    """Lets a worker's main process wait as its tasks do."""
+    """Gives calls made in this context by a worker's main process the same long timeout as calls made by tasks."""
     token = _is_patient.set(_worker_app is not None)
     try:
         yield
@@ -50,19 +51,22 @@ def _is_in_task() -> bool:
 
 
 def is_in_workers_loop() -> bool:
-    """Whether this is a worker outside of its tasks. While it waits here, it takes and acknowledges no tasks."""
+    """Returns whether the caller is in a worker's main loop rather than in a task.
+
+    While the main loop is blocked, the worker can't claim or acknowledge tasks.
+    """
     return _worker_app is not None and not _is_in_task()
 
 
 def is_patient() -> bool:
-    """Whether this thread runs a worker's task, or is inside `patient_in_worker`."""
+    """Returns whether calls use the long timeout, which they do in a worker's task and inside `patient_in_worker`."""
     return _is_patient.get() or _is_in_task()
 
 
 def current_client(url: str) -> Client:
-    """The client for the calling thread.
+    """Returns the client for the calling thread, which has a long timeout if `is_patient` is true.
 
-    Celery fails a task for good if its result, its retry or its successor in a chain can't be stored. A long timeout
-    avoids that, and unlike a second try it never stores a message twice.
+    Celery fails a task permanently if its result, its retry or the next task in its chain can't be stored. A long
+    timeout avoids that and, unlike retrying the call, never stores a message twice.
     """
     return client_for(url, _PATIENT_TIMEOUT_SECS) if is_patient() else client_for(url)

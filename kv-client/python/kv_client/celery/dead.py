@@ -1,7 +1,8 @@
-"""Gives each dead task a failed result and a log line.
+"""Logs each dead task and records a failure as its result.
 
-The cluster declares a task dead, perhaps after its last worker has crashed. So all workers look for dead tasks. The key
-`N/{dead/QUEUE}/PARTITION-OFFSET-TIME` marks a task as reported, and has a time to live while its report is under way.
+The cluster marks a task as dead, possibly after the last worker to run it crashed, so every worker checks for dead
+tasks. The key `NAMESPACE/{dead/QUEUE}/PARTITION-OFFSET-TIME` marks a task as reported. It has a time to live while the
+report is in progress.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ logger = logging.getLogger("kv_client.celery")
 
 
 def report(queues: Queues, queue: str, decode: Callable[[bytes], Any]) -> None:
-    """Reports the dead tasks of a queue that no worker has reported. `decode` makes a message of kombu."""
+    """Reports the dead tasks in a queue that no worker has reported yet. `decode` converts bytes to a kombu message."""
     topic = queues.topic(queue)
     prefix = queues.dead_prefix(queue)
     marks = {entry.key.decode() for entry in queues.kv.scan(prefix, keys_only=True)}
 
     for dead in topic.group(GROUP).dead():
-        # A topic that is created again uses the same offsets.
+        # Include the timestamp, because a recreated topic reuses the same offsets.
         mark = f"{prefix}{dead.partition}-{dead.offset}-{dead.time.timestamp() if dead.time else 0:.0f}"
         if mark in marks:
             marks.remove(mark)
@@ -41,17 +42,17 @@ def report(queues: Queues, queue: str, decode: Callable[[bytes], Any]) -> None:
                 if _fail(request, topic.name, dead):
                     queues.kv.put(mark, b"")
 
-    # These tasks were retried, discarded or purged.
+    # The remaining markers belong to tasks that were since retried, discarded or purged.
     queues.kv.delete_many(marks)
 
 
 def _request_of(dead: Message, decode: Callable[[bytes], Any]) -> Any:
-    """The request of a task; `None` for a message that no worker could read, and whose delivery has logged that."""
+    """Returns a dead task's request, or `None` if the message is unreadable, which was already logged on delivery."""
     try:
         message = decode(dead.value)
         message.accept = prepare_accept_content(worker_app().conf.accept_content)
         if isinstance(message.payload, dict):
-            # Celery's first protocol has all fields in the body.
+            # Version 1 of Celery's task protocol has all fields in the message body.
             fields = message.payload
         else:
             args, kwargs, canvas = message.payload
@@ -63,7 +64,7 @@ def _request_of(dead: Message, decode: Callable[[bytes], Any]) -> Any:
 
 
 def _fail(request: Any, topic: str, dead: Message) -> bool:
-    """Fails a task with its chain and its chord, calls its errbacks, and says whether all that is done."""
+    """Fails a task along with its chain and chord, and calls its errbacks. Returns whether all of that succeeded."""
     text = (
         f"the task {request.task}[{request.id}] is given up: it was requeued or lost its worker `max_attempts` times. "
         f"`kv topic retry {topic} --message {dead.partition}-{dead.offset}` runs it again"
@@ -73,7 +74,7 @@ def _fail(request: Any, topic: str, dead: Message) -> bool:
     app = worker_app()
     backend = app.tasks.get(request.task, app).backend
     try:
-        # The last attempt may have lost only its acknowledgement.
+        # The last attempt may have succeeded, with only its acknowledgement being lost.
         if isinstance(backend, DisabledBackend) or backend.get_state(request.id) != states.SUCCESS:
             backend.mark_as_failure(request.id, MaxRetriesExceededError(text), request=request)
     except Exception:

@@ -1,4 +1,4 @@
-"""The queues and bindings that one connection has declared, so that it can restore them if they are deleted."""
+"""Tracks the queues and bindings that a connection declared, so that they can be restored if they are deleted."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from kv_client.celery.queues import Binding, Queues, is_control
 
 logger = logging.getLogger("kv_client.celery")
 
-# The topics of the control queues that this process has declared, on any connection.
+# Topic names of the control queues that this process has declared, on any connection.
 _owned: set[str] = set()
 
 
 class Declarations:
-    """Dropping it releases the leases of its temporary queues, and a later sweep retires those."""
+    """The queues and bindings declared by one connection.
+
+    Dropping this object releases the leases on its temporary queues, and a later sweep cleans those queues up.
+    """
 
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
@@ -25,7 +28,7 @@ class Declarations:
         self._leases: dict[str, _native.Guard] = {}
         self._bindings: defaultdict[str, set[Binding]] = defaultdict(set)
         self.postponed: set[str] = set()
-        """The queues whose declarations wait for room on the disk."""
+        """Queues whose declaration is postponed until disk space is available."""
 
     def declare(self, queue: str, *, is_temporary: bool) -> None:
         if is_temporary:
@@ -43,21 +46,24 @@ class Declarations:
         if not is_new:
             self._queues.lift_control_limits(queue)
 
-        # A worker that starts again must not obey the commands for its predecessor, such as a shutdown. One that
-        # only connects again keeps them.
+        # A restarted worker must not execute commands meant for its predecessor, such as a shutdown. A worker that
+        # merely reconnects keeps its pending commands.
         topic = self._queues.topic(queue).name
         if is_control(queue) and topic not in _owned:
             if not is_new:
                 self._queues.purge(queue)
             _owned.add(topic)
 
-        # A sweep may have removed them while there was no lease.
+        # A sweep may have removed the bindings while the queue had no lease.
         self._bind_again(queue)
-        # Only now, so that `restore_lost` repeats a declaration that has failed halfway.
+        # Record the lease last, so that `restore_lost` retries a declaration that failed partway.
         self._leases[queue] = lease
 
     def _write_or_postpone(self, queue: str, write: Callable[[], None]) -> None:
-        """A worker starts on a full disk too, since only workers can empty the queues."""
+        """Runs `write`, or postpones the declaration if the disk is full and the caller is a worker's main loop.
+
+        A worker must be able to start on a full disk, because only workers can empty the queues.
+        """
         if worker_app() is None or is_patient():
             write()
             return
@@ -86,7 +92,8 @@ class Declarations:
         self._bindings.get(binding.queue, set()).discard(binding)
 
     def delete(self, queue: str) -> None:
-        # The bindings of its own temporary queue are known, which spares each `inspect` a scan of all shards.
+        # The bindings of this connection's own temporary queue are known, which saves a scan of all shards on every
+        # `inspect`.
         bindings = self._bindings.pop(queue, set())
         lease = self._leases.pop(queue, None)
         self._temporary.discard(queue)
@@ -95,8 +102,8 @@ class Declarations:
         self._queues.delete(queue, None if lease is None else {binding.exchange for binding in bindings})
 
     def restore(self, queue: str) -> None:
-        """Declares a queue again that somebody else has deleted."""
-        # A new lease writes the queue's row again. The old lease stays until then.
+        """Redeclares a queue that someone else deleted."""
+        # Taking a new lease rewrites the queue's registration key. The old lease is held until then.
         if queue in self._leases and not self._leases[queue].is_lost:
             self._leases[queue] = self._queues.take_lease(queue)
         self._create(queue)
@@ -104,7 +111,7 @@ class Declarations:
         self.postponed.discard(queue)
 
     def restore_lost(self) -> None:
-        """Restores the postponed queues, and the temporary ones whose leases a long outage has ended."""
+        """Redeclares postponed queues, and temporary queues whose leases expired during a long outage."""
         for queue in self.postponed | {queue for queue, lease in self._leases.items() if lease.is_lost}:
             with self._queues.needing_room():
                 self.restore(queue)

@@ -1,4 +1,4 @@
-"""Checks the settings. One that has no effect gets a warning, since it was probably meant for another broker."""
+"""Validates settings. A setting that has no effect causes a warning, as it was probably meant for another broker."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from kv_client import Invalid
 
 QUEUE_OPTIONS = frozenset({"partitions", "max_bytes", "max_attempts"})
 
-# kombu reads these itself. It also copies the retry policy of each publish into the options.
+# Options that kombu reads itself. kombu also copies each publish's retry policy into the transport options.
 _KOMBU_OPTIONS = frozenset(
     {"body_encoding", "callback", "connect_retries_timeout", "errback"}
     | {"interval_max", "interval_start", "interval_step", "max_retries", "on_revive", "retry_errors"}
 )
 BROKER_OPTIONS = QUEUE_OPTIONS | _KOMBU_OPTIONS | {"namespace", "visibility", "hold", "lease", "revocation_ttl"}
-# Celery applies the prefix to results itself, and the results of a chord are always in order.
+# Celery applies `global_keyprefix` to result keys itself, and chord results are always ordered.
 BACKEND_OPTIONS = frozenset({"namespace", "global_keyprefix", "result_chord_ordered"})
 
-# A prefix can't simply take effect: the tasks that were stored without it would stay behind.
+# We can't simply start honouring a prefix, because tasks that were stored without it would be stranded.
 _USE_NAMESPACE = (
     "applications that differ only in this prefix take and discard each other's tasks. "
     "Give each its own `namespace` in broker_transport_options instead"
@@ -38,14 +38,14 @@ _ADVICE = {
 def warn_of_ignored(names: Iterable[str], place: str) -> None:
     for name in sorted(names):
         advice = _ADVICE.get(name, "correct or remove it; docs/celery.md lists the options")
-        # All warnings come from this line, so Python shows each once, and not for each connection.
+        # With `stacklevel=1`, all warnings come from this line, so Python shows each once instead of per connection.
         warnings.warn(f"kv ignores `{name}` in {place}: {advice}", RuntimeWarning, stacklevel=1)
 
 
 def namespace_of(options: Mapping[str, Any]) -> str:
-    """The namespace that the options of a transport name."""
+    """Returns the validated namespace from the transport options."""
     namespace: str = options.get("namespace", "celery")
-    # With a dot, the topics of one namespace could lie within another.
+    # Dots are not allowed, because one namespace's topics could then fall within another namespace.
     if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", namespace):
         raise Invalid("the option namespace takes 1 to 64 letters, digits, `_` and `-`")
     return namespace

@@ -1,4 +1,4 @@
-"""Stores a message in the queues to which its exchange leads."""
+"""Routes a message through its exchange and stores it in the matching queues."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("kv_client.celery")
 
-# A task that is due within this time waits in its worker, and any other in its shard.
+# A task that is due within this time waits in the worker. A task that is due later is delayed by the shard.
 _DELAY_MIN_SECS = 1
 
 
 class Publish:
-    """One message on its way."""
+    """The operation of publishing one message."""
 
     def __init__(
         self, transport: Transport, channel: Channel, message: dict[str, Any], exchange: str, routing_key: str
@@ -38,7 +38,7 @@ class Publish:
 
         self._task = message["headers"].get("task")
         self._delay = _delay_of(message["headers"])
-        # The cluster dates a delayed message with the time at which it is due.
+        # The cluster timestamps a delayed message with its due time, so record the time of publication separately.
         if message["headers"].get("eta"):
             message["properties"]["published"] = time.time()
         self._envelope = json.dumps(message)
@@ -55,7 +55,8 @@ class Publish:
         if self._store_in_all(queues) or not (self._task or is_mandatory):
             return
 
-        # A broadcast may have no listeners. Celery does not declare its exchange, so an unknown one may be a fanout.
+        # A broadcast may have no listeners. Celery doesn't declare broadcast exchanges, so assume that an unknown
+        # exchange is a fanout.
         declared = self._channel.state.exchanges.get(self._exchange, {})
         exchange_type = bindings[0].exchange_type if bindings else declared.get("type", "fanout")
         cause = f"no queue is bound to the exchange {self._exchange!r} for the routing key {self._routing_key!r}"
@@ -64,7 +65,7 @@ class Publish:
         logger.warning("%s, so no worker gets the task %s", cause, self._task)
 
     def _matching(self, bindings: Iterable[Binding]) -> set[str]:
-        # A binding knows the type of its exchange, which this connection may never have declared.
+        # Use the exchange type stored in each binding, because this connection may never have declared the exchange.
         queues = set()
         for binding in bindings:
             rules = self._channel.exchange_types[binding.exchange_type]
@@ -72,7 +73,10 @@ class Publish:
         return queues
 
     def _restore_declared(self, bound: set[str]) -> set[str]:
-        """Celery declares a task's queue at each publish, but kombu skips that after a connection's first time."""
+        """Restores any matching queues that this connection declared but that were lost, and returns their names.
+
+        Celery declares a task's queue on every publish, but kombu only does so the first time on each connection.
+        """
         missing = self._matching(self._declarations.bindings(self._exchange)) - bound
         lost = {queue for queue in missing if not bound or self._queues.size(queue) is None}
         for queue in lost:
@@ -85,14 +89,14 @@ class Publish:
             try:
                 is_stored |= self._store_control(queue) if is_control(queue) else self._store(queue)
             except KvError as error:
-                # Celery's retry would store a second copy in the earlier queues.
+                # Report an unknown outcome, because a retry by Celery would store duplicates in the earlier queues.
                 if is_stored:
                     raise OutcomeUnknown(f"{error}; the message has reached only some of its queues") from error
                 raise
         return is_stored
 
     def _store_control(self, queue: str) -> bool:
-        # A worker sends events from its event loop, so a full disk must not make each of them wait.
+        # A worker sends events from its event loop, so fail fast on a full disk instead of blocking for each event.
         with suppress(NotFound), self._queues.needing_room():
             self._queues.topic(queue).publish(self._envelope)
             return True
@@ -103,7 +107,8 @@ class Publish:
         try:
             topic.publish(self._envelope, delay=self._delay)
         except NotFound:
-            # A queue that is deleted through kombu loses its bindings first. Any other has only lost its topic.
+            # Deleting a queue through kombu removes its bindings first. If the queue is still bound, only its topic was
+            # deleted, so recreate it.
             if self._exchange and queue not in self._matching(self._queues.bindings(self._exchange)):
                 return False
             self._queues.create(queue)
@@ -112,10 +117,13 @@ class Publish:
 
 
 def _delay_of(headers: dict[str, Any]) -> float | None:
-    """The time for which the shard holds a task back. In workers, such tasks would fill the group's pending places."""
+    """Returns the number of seconds for which the shard should delay a task, or `None` for no delay.
+
+    If such tasks waited in workers instead, they would use up the group's limit on pending messages.
+    """
     try:
         eta = datetime.fromisoformat(headers["eta"])
-        # Celery takes a time without a zone for UTC.
+        # Celery interprets a naive datetime as UTC.
         delay = eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time()
     except (KeyError, TypeError, ValueError):
         return None

@@ -1,12 +1,12 @@
-"""The queues and bindings of a namespace `N`, as the cluster stores them.
+"""Stores the queues and bindings of a namespace `N` in the cluster.
 
-| what | where |
+| object | stored as |
 |---|---|
-| a queue | the topic `N.NAME`, with the group `workers` |
-| a binding | the key `N/{b/EXCHANGE}/QUEUE/ROUTING_KEY`, whose value is the type of the exchange |
-| a temporary queue | also the key `N/{temporary}/QUEUE/`, and a lock `N/{temporary}/QUEUE/ID` for each of its users |
+| a queue | the topic `N.NAME`, with the consumer group `workers` |
+| a binding | the key `N/{b/EXCHANGE}/QUEUE/ROUTING_KEY`, whose value is the exchange type |
+| a temporary queue | also a registration key `N/{temporary}/QUEUE/`, and a lock `N/{temporary}/QUEUE/ID` per user |
 
-Names in keys are percent-encoded. These are stored formats, which later versions must read.
+Names in keys are percent-encoded. These are persistent formats, which later versions must be able to read.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ GROUP = "workers"
 
 _TOPIC_NAME_MAX = 128
 _CONTROL_LIMITS: TopicOptions = {"max_messages": 10_000, "max_age": 300, "when_full": "drop_oldest"}
-# A sweep holds up its worker, so it leaves further queues to the next one.
+# Maximum number of queues cleaned up per sweep. A sweep blocks its worker, so the rest is left for the next sweep.
 _SWEPT_MAX = 16
-# A full disk is taken to stay full for this time. Then a write with a short timeout finds out.
+# How long a full disk is assumed to stay full. After that, a probe write with a short timeout checks again.
 FULL_DISK_PAUSE_SECS = 5
 _PROBE_SECS = 0.5
-# The value of a lease begins with this. Those of release 0.1.3 do not.
+# Prefix of a lease's value, showing that the holder counts chord parts. Leases from release 0.1.3 don't have it.
 _COUNTS_CHORDS = "counts chords "
 
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """Leads the messages of an exchange to a queue."""
+    """A rule that routes messages from an exchange to a queue."""
 
     exchange: str
     queue: str
@@ -67,19 +67,22 @@ class Binding:
 
 
 def is_control(queue: str) -> bool:
-    """Whether a queue carries Celery's commands, replies or events. These soon lose their worth, unlike tasks."""
+    """Returns whether a queue carries Celery commands, replies or events, which, unlike tasks, soon become obsolete."""
     app = worker_app() or celery.current_app
     return queue.endswith(".pidbox") or queue.startswith(("celeryev.", f"{app.conf.event_queue_prefix}."))
 
 
 def _is_private(queue: str) -> bool:
-    """Whether a queue has a random name, as that of a `Broadcast` has. No later process will read it."""
+    """Returns whether a queue has a random name, as a `Broadcast` queue does, so that no later process will read it."""
     return re.fullmatch(r"(bcast\.|amq\.gen-)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", queue) is not None
 
 
 @contextmanager
 def repeatable() -> Iterator[None]:
-    """A declaration can be repeated whatever its outcome, and it stores no task. So kombu may retry it."""
+    """Converts `OutcomeUnknown` to `Unavailable`, so that kombu may retry the operation.
+
+    Use this for operations such as declarations, which are idempotent and don't store a task.
+    """
     try:
         yield
     except OutcomeUnknown as error:
@@ -87,7 +90,7 @@ def repeatable() -> Iterator[None]:
 
 
 class Queues:
-    """The blocking calls of a transport."""
+    """The transport's blocking operations on queues and bindings."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._url = url
@@ -119,7 +122,7 @@ class Queues:
 
     @contextmanager
     def needing_room(self) -> Iterator[None]:
-        """Fails at once while the disk is known to be full. Each write would else wait for its whole timeout."""
+        """Raises `DiskFull` immediately while the disk is known to be full, so that writes don't wait for a timeout."""
         if self._found_full_at is not None and time.monotonic() < self._found_full_at + FULL_DISK_PAUSE_SECS:
             raise DiskFull("the cluster's disk was full a moment ago, so nothing was stored; make room, and try again")
 
@@ -133,12 +136,12 @@ class Queues:
             raise
 
     def check_room(self, timeout: float | None = None) -> None:
-        """Raises `DiskFull` if a small write finds no room."""
+        """Makes a small probe write, which raises `DiskFull` if there is no disk space."""
         with repeatable():
             self.kv.put(f"{self.namespace}/probe", b"", ttl=1, timeout=timeout)
 
     def create(self, queue: str, *, is_temporary: bool = False) -> bool:
-        """Creates a queue unless it exists, and says whether it did."""
+        """Creates a queue if it doesn't exist, and returns whether it was created."""
         options: TopicOptions = {"queue": True, "groups": [GROUP]}
         options.update(_CONTROL_LIMITS if is_temporary and is_control(queue) else self._limits)
 
@@ -147,20 +150,23 @@ class Queues:
             try:
                 return topic.create_if_absent(**options)
             except NotFound:
-                # A deletion is under way, or was interrupted.
+                # A deletion of the topic is in progress or was interrupted. Complete it first.
                 with suppress(NotFound):
                     topic.delete()
                 return topic.create_if_absent(**options)
 
     def lift_control_limits(self, queue: str) -> None:
-        """Release 0.1.3 gave these limits to all temporary queues, which then dropped tasks."""
+        """Removes the control queue limits from a temporary task queue.
+
+        Release 0.1.3 applied those limits to all temporary queues, which caused tasks to be dropped.
+        """
         topic = self.topic(queue)
         with repeatable(), suppress(NotFound):
             if not is_control(queue) and topic.describe().options.items() >= _CONTROL_LIMITS.items():
                 topic.configure(max_messages=None, max_age=None, when_full="refuse")
 
     def size(self, queue: str) -> int | None:
-        """The number of messages that no worker has yet; `None` without the queue."""
+        """Returns the number of messages not yet delivered to a worker, or `None` if the queue doesn't exist."""
         try:
             status = self.topic(queue).describe()
         except NotFound:
@@ -175,7 +181,7 @@ class Queues:
         except NotFound:
             return 0
         except Invalid:
-            # A cluster below level 4 has no purge.
+            # Clusters below feature level 4 don't support purging, so claim and acknowledge the messages instead.
             purged = 0
             with topic.consume(GROUP) as consumer:
                 while deliveries := consumer.claim(128):
@@ -183,15 +189,16 @@ class Queues:
             return purged
 
     def delete(self, queue: str, exchanges: Iterable[str] | None = None) -> None:
-        """Deletes a queue with its bindings. Unless the caller knows their exchanges, this scans all shards."""
+        """Deletes a queue and its bindings. Unless `exchanges` is given, finding the bindings scans all shards."""
         row = self.kv.get(self._row(queue))
 
-        # Another user of the queue would not notice the loss of a binding, so the loss of its topic follows.
+        # Delete the topic after the bindings. Other users of the queue notice a missing topic, but not a missing
+        # binding.
         with repeatable():
             self.kv.delete_many(self._binding_keys(queue, exchanges))
             self._delete_topic(queue)
 
-            # A user that has declared the queue meanwhile has written the row again.
+            # Keep the registration key if someone rewrote it by redeclaring the queue in the meantime.
             if row is not None:
                 with suppress(Conflict):
                     self.kv.delete(self._row(queue), if_revision=row.revision)
@@ -205,7 +212,8 @@ class Queues:
     # Bindings
 
     def bind(self, binding: Binding) -> None:
-        # Each worker and publisher declares its bindings again, which must work on a full disk too.
+        # Skip the write if the binding exists. Every worker and publisher redeclares its bindings, which must work even
+        # on a full disk.
         stored = self.kv.get(self._key(binding))
         if stored is None or stored.text() != binding.exchange_type:
             with repeatable():
@@ -216,7 +224,10 @@ class Queues:
             self.kv.delete(self._key(binding))
 
     def bindings(self, exchange: str) -> list[Binding]:
-        """Reads them anew. A cache would miss the queue for replies that another process has just bound."""
+        """Reads an exchange's bindings from the cluster.
+
+        They are not cached, because a cache would miss a reply queue that another process has just bound.
+        """
         return self._scan(self._exchange_prefix(exchange))
 
     def _binding_keys(self, queue: str, exchanges: Iterable[str] | None = None) -> list[str]:
@@ -240,17 +251,20 @@ class Queues:
     # Temporary queues
 
     def take_lease(self, queue: str) -> _native.Guard:
-        """Registers a queue as temporary. It stays while the guard does, which the client's thread renews."""
+        """Registers a queue as temporary and takes a lease on it.
+
+        The queue is kept for as long as the returned guard is alive. The client's background thread renews the lease.
+        """
         holder = uuid.uuid4().hex
         name = self._row(queue) + holder
         with repeatable():
-            # The native guard is released in the background when it is dropped, so no outage holds up a close.
+            # A native guard is released in the background when it is dropped, so an outage can't block closing.
             lease = run(_native.lock(self.kv._native, name, ttl=self.lease, wait=0, value=_COUNTS_CHORDS + holder))
             self.kv.put(self._row(queue), b"")
         return lease
 
     def has_older_worker(self) -> bool:
-        """Whether a worker is running that does not count the parts of chords."""
+        """Returns whether any running worker is too old to count chord parts."""
         for entry in self.kv.scan(self._register):
             is_workers_lease = re.search(rb"%40[^/]*\.pidbox/.", entry.key)
             if is_workers_lease and not entry.value.startswith(_COUNTS_CHORDS.encode()):
@@ -258,30 +272,30 @@ class Queues:
         return False
 
     def sweep(self) -> bool:
-        """Retires temporary queues that nobody has a lease on. Returns whether more are left."""
+        """Cleans up temporary queues on which nobody holds a lease. Returns whether more remain to be cleaned up."""
         abandoned: dict[bytes, int] = {}
         for entry in self.kv.scan(self._register, keys_only=True):
-            # The leases of a queue follow its row.
+            # A queue's leases sort directly after its registration key.
             name, _, holder = entry.key.removeprefix(self._register.encode()).partition(b"/")
             if holder:
                 abandoned.pop(name, None)
             else:
                 abandoned[name] = entry.revision
 
-        # After a long outage live workers have lost their leases too, so a queue of tasks gets another lease's time.
+        # After a long outage, live workers have lost their leases too, so give task queues one more lease period.
         now = time.monotonic()
         rows = [(unquote(name), revision) for name, revision in abandoned.items()]
         self._abandoned_since = {row: self._abandoned_since.get(row, now) for row in rows}
         due = [row for row in rows if is_control(row[0]) or now >= self._abandoned_since[row] + self.lease]
 
         for queue, revision in due[:_SWEPT_MAX]:
-            # An owner that returns writes the row again.
+            # If the owner comes back, it rewrites the registration key, which causes a `Conflict` here.
             with suppress(Conflict):
                 self._retire(queue, revision)
         return len(due) > _SWEPT_MAX
 
     def _retire(self, queue: str, row_revision: int) -> None:
-        """Unbinds an abandoned queue, and deletes it unless it has tasks that a later worker can run."""
+        """Unbinds an abandoned queue, and deletes it unless it holds tasks that a later worker could run."""
         row = self._row(queue)
         for key in self._binding_keys(queue):
             self.kv.transact(Transaction().require(row, row_revision).delete(key))

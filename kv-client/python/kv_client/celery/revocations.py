@@ -1,7 +1,7 @@
-"""Keeps revocations in the cluster. Celery has them only in the memory of the workers that were running at the time.
+"""Stores task revocations in the cluster. Celery only keeps them in the memory of workers running at the time.
 
-A revocation is the key `N/revoked/DIGEST`, with a digest of a task's id or of a stamped header. Its value is the Unix
-time at which it was made. This is a stored format.
+A revocation is stored under the key `NAMESPACE/revoked/DIGEST`, where `DIGEST` is a hash of a task id or a stamped
+header. The value is the Unix time of the revocation. This is a persistent format.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from kv_client.celery.queues import Queues, repeatable
 
 
 def record(queues: Queues, message: dict[str, Any]) -> None:
-    """Stores a control message that this process is publishing, if it revokes tasks on all workers."""
-    # This process has just encoded the body, so any format is safe.
+    """Stores the revocations in an outgoing control message, if the message revokes tasks on all workers."""
+    # This process just serialized the body itself, so it is safe to deserialize in any format.
     command = serialization.loads(message["body"], message["content-type"], message["content-encoding"], force=True)
     match command:
         case {"method": "revoke", "arguments": {"task_id": ids}}:
             keys = [_task_key(queues, task_id) for task_id in maybe_list(ids) or ()]
         case {"method": "revoke_by_stamped_headers", "arguments": {"headers": stamps}}:
-            # The command line sends a list of `header=value`.
+            # The Celery command line sends a list of `header=value` strings.
             if isinstance(stamps, list):
                 stamps = dict(stamp.partition("=")[::2] for stamp in stamps)
             keys = _stamp_keys(queues, stamps)
@@ -39,18 +39,21 @@ def record(queues: Queues, message: dict[str, Any]) -> None:
 
 
 def recall(queues: Queues, headers: Mapping[str, Any], published: float, listening_since: float) -> None:
-    """Tells this process's worker if a task was revoked. The worker then discards the task in its usual way."""
-    from celery.worker import state  # A program that only publishes starts faster without it.
+    """Adds a task to the local worker's revoked set if the cluster has a revocation for it.
+
+    The worker then discards the task as usual.
+    """
+    from celery.worker import state  # Imported lazily, so that programs that only publish start faster.
 
     stamps = headers.get("stamps")
     keys = [_task_key(queues, headers["id"]), *_stamp_keys(queues, stamps if isinstance(stamps, dict) else {})]
     with patient_in_worker():
         by_id, *by_stamps = queues.kv.get_many(keys)
 
-    # A worker forgets no stamp, so it needs only those that it has not heard of.
+    # A worker never expires revoked stamps, so it only needs those revoked before it started listening.
     entries = [by_id, *(entry for entry in by_stamps if entry is not None and entry.number() < listening_since)]
 
-    # An id or a stamp may be used again once Celery would have forgotten its revocation.
+    # An id or stamp may be reused once Celery would have expired its revocation.
     if any(entry is not None and published < entry.number() + state.REVOKE_EXPIRES for entry in entries):
         state.revoked.add(headers["id"])
 

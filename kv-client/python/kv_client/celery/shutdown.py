@@ -1,8 +1,8 @@
-"""Lets a warm shutdown acknowledge the tasks that have only just reached a process of the prefork pool.
+"""Ensures that a warm shutdown acknowledges tasks that were only just sent to a prefork pool process.
 
-When the consumer of Celery 5.6 or 5.7 stops, `AsynPool.flush` forgets each job whose acceptance the main process has
-not read yet. A pool process that has such a job still runs it. Nothing would acknowledge that task, so it would run
-again, even without `task_acks_late`. The process might also wait 30 s for its result to be read.
+When the consumer stops in Celery 5.6 or 5.7, `AsynPool.flush` drops every job whose acceptance the main process has not
+read yet. A pool process that received such a job still runs it. The task would never be acknowledged, so it would run
+again, even without `task_acks_late`. The pool process might also wait 30 s for its result to be read.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from celery import bootsteps
 
 
 class KeepSentJobs(bootsteps.StartStopStep):
-    """A worker first closes all its steps. Then it stops its consumer, this step and its pool, in that order."""
+    """A worker bootstep that restores the sent jobs which `AsynPool.flush` drops at shutdown.
+
+    A worker first calls `close` on all its steps. It then stops its consumer, this step and its pool, in that order.
+    """
 
     requires = ("celery.worker.components:Pool",)
 

@@ -1,4 +1,4 @@
-"""The transport of kombu. Each stands for one connection, and all of a process share their clients."""
+"""The kombu transport. Each instance represents one connection, and all instances in a process share kv clients."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ from kv_client.celery.shutdown import add_shutdown_step
 
 logger = logging.getLogger("kv_client.celery")
 
-# A connection looks at its pauses and leases at least so often.
+# Maximum interval between a connection's checks of its backoff timers and leases.
 _TICK_SECS = 1.0
-# After delivering for so long, it lets the event loop have a turn.
+# Maximum time spent delivering messages before yielding to the event loop.
 _TURN_SECS = 0.02
 
 signals.worker_init.connect(add_shutdown_step)
 
 
 class Transport(virtual.Transport):
-    """It waits on one socket, in `drain_events` or in Celery's event loop, and never polls a queue."""
+    """A kombu transport for kv. It waits on one socket, in `drain_events` or Celery's event loop, and never polls."""
 
     Channel = Channel
     can_parse_url = True
@@ -45,7 +45,7 @@ class Transport(virtual.Transport):
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
 
-    # After these nothing was stored, so Celery may try again. `OutcomeUnknown` is not among them.
+    # Nothing was stored after these errors, so Celery may safely retry. `OutcomeUnknown` is deliberately excluded.
     connection_errors = (*virtual.Transport.connection_errors, Unavailable, Timeout, Overloaded)
     recoverable_connection_errors = connection_errors
 
@@ -53,7 +53,8 @@ class Transport(virtual.Transport):
         super().__init__(client, **options)
         self._begin_process()
 
-        # Celery shows a connection's host name, as in `inspect stats`, and hides only its password.
+        # Move the credentials out of the host name. Celery displays the host name, for example in `inspect stats`, and
+        # only masks the password field.
         if found := re.fullmatch(r"kv://([^:@]*):([^@]*)@(.*)", client.hostname or ""):
             client.userid, client.password, addresses = found.groups()
             client.hostname = f"kv://{addresses}"
@@ -68,7 +69,7 @@ class Transport(virtual.Transport):
         self._paused_until = 0.0
 
     def adopt(self) -> None:
-        """In the child of a fork, it leaves messages, leases and the event loop to the parent."""
+        """Resets the transport in a forked child, leaving messages, leases and the event loop to the parent."""
         if self._process_id != os.getpid():
             self._begin_process()
             for channel in self.channels:
@@ -87,7 +88,7 @@ class Transport(virtual.Transport):
 
     @property
     def calls(self) -> Calls:
-        # A connection that only publishes needs no socket.
+        # Created lazily, because a connection that only publishes doesn't need a socket.
         self.adopt()
         if self._calls is None:
             self._calls = Calls()
@@ -103,7 +104,7 @@ class Transport(virtual.Transport):
         return kv_client.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        # kombu's own masking fails on a list of addresses.
+        # kombu's own password masking fails on a URL with several addresses.
         return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
@@ -125,19 +126,19 @@ class Transport(virtual.Transport):
             self._calls = None
 
     def settle(self, topic: Topic, verdict: Verdict, pause: float, delivery: Delivery) -> None:
-        """Sends a verdict in the background. An event loop lets it wait for others."""
+        """Settles a delivery in the background. With an event loop, the settlement is batched with others."""
         self.calls.settle(topic, verdict, pause, [delivery])
         if self._hub is None:
             self.calls.send()
 
     def flush(self) -> None:
-        """Waits for the verdicts so far."""
+        """Waits until all outstanding settlements have been sent."""
         self.adopt()
         if self._calls is not None:
             self._calls.flush()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        """Delivers one message, or raises `TimeoutError`."""
+        """Delivers one message, or raises `TimeoutError` if none arrives within `timeout` seconds."""
         self.adopt()
         end = None if timeout is None else time.monotonic() + timeout
         is_last_look = False
@@ -157,7 +158,8 @@ class Transport(virtual.Transport):
         loop.on_tick.add(self._on_tick)
         loop.on_close.add(self._leave_event_loop)
 
-        # The loop runs `_on_tick` after each timer. While a warm shutdown waits for tasks, only timers run.
+        # The loop runs `_on_tick` after each timer. While a warm shutdown waits for tasks, only timers run, so the
+        # timer itself sends the settlements.
         self._timer = loop.call_repeatedly(_TICK_SECS, self.calls.send)
 
     def _leave_event_loop(self, *_: object) -> None:
@@ -165,7 +167,7 @@ class Transport(virtual.Transport):
         if hub is not None:
             self._timer.cancel()
             hub.on_tick.discard(self._on_tick)
-            # Before 5.7, kombu calls this while it iterates over that very set.
+            # Replace the set instead of modifying it, because kombu before 5.7 calls this while iterating over the set.
             hub.on_close = hub.on_close - {self._leave_event_loop}
             if self.calls.waiter.socket.fileno() in hub.readers:
                 hub.remove(self.calls.waiter.socket.fileno())
@@ -175,14 +177,14 @@ class Transport(virtual.Transport):
         self.calls.collect(0)
 
     def _on_tick(self) -> None:
-        # The loop calls this after `_on_readable`, and after the acknowledgements that make room.
+        # The loop calls this after `_on_readable`, and after acknowledgements that free up prefetch capacity.
         self._deliver_some()
         self._keep_up()
 
     def _deliver_some(self) -> None:
         end = time.monotonic() + _TURN_SECS
         while self._deliver_one():
-            # The solo pool runs a task inside its delivery, and acknowledges it only in the loop's next turn.
+            # The solo pool runs a task during its delivery, and only acknowledges it in the loop's next iteration.
             if time.monotonic() >= end:
                 self.calls.wake_after(0)
                 return
@@ -191,7 +193,7 @@ class Transport(virtual.Transport):
         return any(channel.deliver_one() for channel in list(self.channels))
 
     def _keep_up(self) -> None:
-        """Begins the calls that are due."""
+        """Starts any settlements and claims that are due, and runs periodic maintenance."""
         self.calls.send_soon()
         for channel in self.channels:
             channel.claim()

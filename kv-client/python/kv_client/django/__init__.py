@@ -1,10 +1,10 @@
-"""A cache and a session engine for Django.
+"""A Django cache backend and session engine.
 
     CACHES = {"default": {"BACKEND": "kv_client.django.Cache", "LOCATION": "kv://host1:7101,host2:7101"}}
     SESSION_ENGINE = "kv_client.django"
 
-An `int` of 64 bits is stored as a counter, and any other value is pickled. So whoever may write the keys below the
-prefix can run code in the application.
+An `int` that fits in 64 bits is stored as a counter, and all other values are pickled. Anyone who can write to the keys
+under the cache's prefix can therefore execute code in the application.
 """
 
 from kv_client.django.cache import Cache

@@ -1,4 +1,4 @@
-"""The cache backend: the methods of Django, and those that django-redis adds for plain keys."""
+"""The cache backend. It implements Django's cache API, plus the methods that django-redis adds for plain keys."""
 
 from __future__ import annotations
 
@@ -28,18 +28,20 @@ _log = logging.getLogger("kv_client.django")
 
 _VALUE_BYTES_MAX = 1 << 20
 
-# The longest time to live that kv takes. A longer timeout means for ever.
+# Maximum time to live that kv accepts, in seconds. A key with a longer timeout never expires.
 _TTL_MAX = 100 * 365 * 24 * 3_600
 _TTL_MIN = 0.001
 
 
 class Cache(BaseCache):
-    """Keeps its keys below `django/`, or below the option `prefix`. It evicts nothing.
+    """A Django cache backend that stores its entries in kv. It never evicts entries.
 
-    With `IGNORE_EXCEPTIONS`, calls wait only 0.1 s from the first failure until the cluster works again. Those of
-    sessions and locks keep their timeout.
+    Keys are stored under the `prefix` option, which defaults to `django/`.
 
-    `keys`, `iter_keys` and `delete_pattern` see only the first 1,000 characters of a key over 4 KiB.
+    With `IGNORE_EXCEPTIONS`, calls use a timeout of 0.1 s from the first failure until the cluster recovers. Calls for
+    sessions and locks keep their normal timeout.
+
+    For a key larger than 4 KiB, `keys`, `iter_keys` and `delete_pattern` only see the first 1,000 characters.
     """
 
     def __init__(self, server: str | Sequence[str], params: dict[str, Any]) -> None:
@@ -77,9 +79,10 @@ class Cache(BaseCache):
         nx: bool = False,
         xx: bool = False,
     ) -> bool:
-        """Says whether the value was stored. With `nx` the key must be absent, and with `xx` it must exist.
+        """Stores a value and returns whether it was stored. With `nx` the key must not exist, and with `xx` it must.
 
-        For a value over 1 MiB, it deletes the old value, logs a warning to `kv_client.django`, and returns `False`.
+        If the value is larger than 1 MiB, this deletes the old value, logs a warning to `kv_client.django`, and returns
+        `False`.
         """
         if nx and xx:
             raise ValueError("nx and xx exclude each other; give one of them")
@@ -142,7 +145,7 @@ class Cache(BaseCache):
         return False
 
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
-        """Adds atomically. With `ignore_key_check`, an absent key becomes a permanent counter."""
+        """Atomically adds `delta` to a counter. With `ignore_key_check`, a missing key is created with no expiry."""
         stored = self._key(key, version)
         with self._patience(key) as wait:
             entry = self._kv.ttl(stored, timeout=wait)
@@ -151,14 +154,18 @@ class Cache(BaseCache):
         if entry is not None and not is_counter(entry):
             raise TypeError(f"the value of {key!r} is no int of 64 bits, so it can't be incremented")
 
-        # If the key has just gone, the increment makes it anew. It must not outlive the old one, or live for ever.
+        # If the key has just expired or been deleted, the increment recreates it. The new key must not outlive the old
+        # one or become permanent.
         ttl = None if entry is None else entry.ttl
         if ttl is None and not ignore_key_check:
             ttl = self._ttl(DEFAULT_TIMEOUT)
         return self._kv.increment(stored, delta, ttl=None if ttl is None else max(ttl, _TTL_MIN))
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
-        """Keeps the key's timeout, as django-redis does. Django's own method deletes the key even if `set` fails."""
+        """Moves a key to a new version and preserves its timeout, as django-redis does.
+
+        Django's implementation would delete the key even if `set` failed.
+        """
         version = self.version if version is None else version
         with self._patience(key) as wait:
             entry = self._kv.ttl(self._key(key, version), timeout=wait)
@@ -180,7 +187,7 @@ class Cache(BaseCache):
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[str]:
-        """Returns the keys whose values were not stored."""
+        """Stores several values and returns the keys whose values could not be stored."""
         ttl = self._ttl(timeout)
         if ttl == 0:
             self.delete_many(data, version)
@@ -203,20 +210,23 @@ class Cache(BaseCache):
         return list(data)
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> int | None:
-        """Returns how many keys have existed, as django-redis does. Without keys, Django expects `None`."""
+        """Deletes several keys and returns how many existed, as django-redis does.
+
+        Returns `None` if `keys` is empty, as Django expects.
+        """
         with self._tolerance() as wait:
             if stored := [self._key(key, version) for key in keys]:
                 return self._kv.delete_many(stored, timeout=wait)
         return None
 
     def clear(self) -> None:
-        """Deletes all versions of the keys of this alias, including its sessions and locks.
+        """Deletes all versions of all keys of this cache alias, including its sessions and locks.
 
-        Use numbers as versions. With the `KEY_PREFIX` `shop` and the version `eu`, it spares the key `7:a`, which looks
-        like a key of the prefix `shop:eu`.
+        Use numeric versions. For example, with `KEY_PREFIX` `shop` and version `eu`, the key `7:a` is not deleted,
+        because it looks like a key with the prefix `shop:eu`.
 
-        With a `KEY_FUNCTION`, it deletes the keys that begin with whatever the function puts before each key. If the
-        function puts nothing there, it deletes everything under `prefix`, except the keys of the other aliases.
+        With a `KEY_FUNCTION`, this deletes the keys that start with the text that the function prepends to every key.
+        If the function prepends nothing, this deletes everything under `prefix` except the keys of other aliases.
         """
         own = keys_of_alias(self._prefix, self)
         aliases = dict(self._aliases_of_cluster())
@@ -230,7 +240,7 @@ class Cache(BaseCache):
                 stacklevel=2,
             )
 
-        # A key that fits several aliases belongs to the one with the longest prefix.
+        # A key that matches several aliases belongs to the alias with the longest prefix.
         nested = [keys for keys in aliases.values() if len(keys.prefix) > len(own.prefix)]
         with self._tolerance() as wait:
             found = own.scan(self._kv, wait)
@@ -238,13 +248,13 @@ class Cache(BaseCache):
 
     def _aliases_of_cluster(self) -> Iterator[tuple[str, KeySet]]:
         for alias in caches if settings.configured else ():
-            # An alias that can't be made has stored nothing.
+            # An alias whose backend can't be instantiated has not stored anything.
             with suppress(ImportError, ImproperlyConfigured, OSError, ValueError):
                 cache = caches[alias]
                 if isinstance(cache, Cache) and cache._url == self._url:
                     yield alias, keys_of_alias(cache._prefix, cache)
 
-    # Django's own versions of these go key by key, and its `aincr` is not atomic.
+    # Django's default implementations of these methods process one key at a time, and its `aincr` is not atomic.
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         return await sync_to_async(self.incr)(key, delta, version)
@@ -263,7 +273,7 @@ class Cache(BaseCache):
     async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
 
-    # The methods of django-redis. Their `itersize` changes no result, and kv sizes the pages of a scan itself.
+    # Methods from django-redis. `itersize` is ignored: it doesn't affect results, and kv chooses its own page size.
 
     def lock(
         self,
@@ -276,7 +286,7 @@ class Cache(BaseCache):
         *,
         thread_local: bool = True,
     ) -> Lock:
-        """A lock that lasts until its release or for `timeout` seconds, even if its holder dies."""
+        """Returns a lock that is held until it is released or `timeout` seconds pass, even if its holder dies."""
         return Lock(self._kv, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
@@ -289,7 +299,7 @@ class Cache(BaseCache):
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
-        """Deletes the keys that match, and returns their number. `prefix` stands in for `KEY_PREFIX`."""
+        """Deletes the keys that match `pattern` and returns how many were deleted. `prefix` overrides `KEY_PREFIX`."""
         with self._tolerance() as wait:
             found = self._matching(pattern, version, prefix).scan(self._kv, wait)
             return delete_all(self._kv, (key for key, _ in found))
@@ -302,7 +312,7 @@ class Cache(BaseCache):
         return keys_of_pattern(pattern, lambda key: f"{self._prefix}{self.key_func(key, key_prefix, version)}")
 
     def ttl(self, key: str, version: int | None = None) -> int | None:
-        """The seconds that a key has left: 0 if it is absent, and `None` if it is permanent."""
+        """Returns a key's remaining time to live in seconds: 0 if it doesn't exist, or `None` if it never expires."""
         milliseconds = self.pttl(key, version)
         return None if milliseconds is None else round(milliseconds / 1_000)
 
@@ -327,11 +337,14 @@ class Cache(BaseCache):
     def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
         return self.expire_at(key, when if isinstance(when, datetime) else when / 1_000, version)
 
-    # For all methods
+    # Shared helpers
 
     @contextmanager
     def _tolerance(self, key: str = "") -> Iterator[float | None]:
-        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session."""
+        """Yields the timeout for the block's kv calls, and suppresses temporary errors if `IGNORE_EXCEPTIONS` is set.
+
+        Temporary errors include outages and a full disk. They are never suppressed if `key` is a session key.
+        """
         try:
             with self._patience(key) as wait:
                 yield wait
@@ -342,7 +355,7 @@ class Cache(BaseCache):
 
     @contextmanager
     def _patience(self, key: str) -> Iterator[float | None]:
-        """Gives the timeout for the block's calls to kv, and notes an outage."""
+        """Yields the timeout for the block's kv calls, and records an outage if they fail with a temporary error."""
         wait = self._outage.timeout if self._ignores_outages else None
         try:
             yield None if wait is None or is_session(key) else wait
@@ -355,17 +368,20 @@ class Cache(BaseCache):
         return stored_key(f"{self._prefix}{self.make_and_validate_key(key, version=version)}")
 
     def _ttl(self, timeout: Any) -> float | None:
-        """The time to live for a timeout of Django: 0 if the key is to go at once, and `None` for ever."""
+        """Converts a Django timeout to a time to live. 0 means expire immediately, and `None` means never expire."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None or seconds > _TTL_MAX else max(float(seconds), 0)
 
 
 def _is_left_out(key: str, encoded: bytes) -> bool:
-    """Whether a value is too large to cache, which is logged. A session can't be computed again, so its write fails."""
+    """Returns whether a value is too large to cache, and logs a warning if so.
+
+    Always returns `False` for a session, which can't be recomputed, so that the write fails instead.
+    """
     if len(encoded) <= _VALUE_BYTES_MAX or is_session(key):
         return False
 
-    # The key of a session that the database holds would let a reader of the log take that session over.
+    # Don't log the key of a database-backed session, because anyone reading the log could hijack the session.
     name = "a session" if str(key).startswith("django.contrib.sessions.") else repr(key)
     _log.warning("%s is not cached: its value has %d bytes, and the limit is 1 MiB", name, len(encoded))
     return True

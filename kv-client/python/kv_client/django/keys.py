@@ -1,6 +1,7 @@
-"""The stored form of a cache's keys, and which of them belong to an alias or match a pattern.
+"""Encodes cache keys for storage, and determines which stored keys belong to an alias or match a pattern.
 
-A project may lay its keys out with any `KEY_FUNCTION`. So this module learns the layout by calling it on samples.
+A project can define any key layout with `KEY_FUNCTION`, so this module infers the layout by calling the function on
+sample keys.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ from django.core.exceptions import ImproperlyConfigured
 from kv_client import Client
 
 _KEY_BYTES_MAX = 4_096
-# So many characters of a longer key stay readable. They leave room for a hash even at four bytes each.
+# Number of characters kept from an oversized key. Even at four bytes per character, this leaves space for the hash.
 _KEPT_CHARACTERS = 1_000
 
 _SAMPLE_KEY = "kvsamplekey"
 _SAMPLE_VERSION = 918_273_645
-# Enough that their hashes share no first character. Some functions hash only long keys, or those with spaces.
+# Enough sample keys that their hashes don't all start with the same character. The last one is there because some key
+# functions only hash long keys or keys with spaces.
 _UNLIKE_KEYS = (*"abcdefgh", "a long key " * 100)
 
-# An escaped character, a class in brackets, or any one character.
+# Matches one token of a glob pattern: an escaped character, a bracketed character class, or any single character.
 _PATTERN_TOKEN = re.compile(r"\\.|\[\^?+(?:\\.|[^\]\\])+\]|.", re.DOTALL)
 
 
@@ -38,7 +40,7 @@ def stored_key(key: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class KeySet:
-    """The stored keys that match an expression. All begin with the prefix, which narrows the scan."""
+    """The set of stored keys that match a regular expression. They all start with `prefix`, which narrows the scan."""
 
     prefix: str
     expression: str
@@ -47,7 +49,7 @@ class KeySet:
         return re.fullmatch(self.expression, key.decode(errors="replace"), re.DOTALL)
 
     def scan(self, kv: Client, timeout: float | None) -> Iterator[tuple[bytes, str]]:
-        """Each stored key, with the name that the application has for it."""
+        """Yields each stored key in the set, together with the name that the application uses for it."""
         with kv.scan(self.prefix, keys_only=True, timeout=timeout) as entries:
             for entry in entries:
                 if found := self.match(entry.key):
@@ -55,12 +57,13 @@ class KeySet:
 
 
 def keys_of_alias(prefix: str, cache: BaseCache) -> KeySet:
-    """The keys that begin as all those of this alias do, in any version."""
+    """Returns the set of keys that start with the prefix common to all keys of a cache alias, in any version."""
     samples = [f"{prefix}{cache.make_key(key, version=_SAMPLE_VERSION)}" for key in _UNLIKE_KEYS]
     parts = _common_prefix(samples).split(str(_SAMPLE_VERSION))
 
-    # Django takes any text as a version. But with the KEY_PREFIX `shop`, the `eu` of `shop:eu` must not pass for one.
-    # A number follows it, which is that site's version.
+    # Django accepts any string as a version. But with the KEY_PREFIX `shop`, the `eu` in another site's prefix
+    # `shop:eu` must not be mistaken for a version. It can be recognized by the number after it, which is that site's
+    # version.
     version = r"(?:-?\d+|[^:]*(?!:-?\d+:))" if cache.key_prefix and isinstance(cache.version, int) else "[^:]*"
     return KeySet(parts[0], version.join(map(re.escape, parts)) + "(?P<name>.*)")
 
@@ -71,7 +74,7 @@ def _common_prefix(texts: list[str]) -> str:
 
 
 def keys_of_pattern(pattern: str, make_key: Callable[[str], str]) -> KeySet:
-    """The keys whose names match a pattern of Redis."""
+    """Returns the set of keys whose names match a Redis glob pattern."""
     before, sample, after = make_key(_SAMPLE_KEY).partition(_SAMPLE_KEY)
     if not sample or make_key("a") != f"{before}a{after}":
         raise ImproperlyConfigured("KEY_FUNCTION hides the keys from patterns; use delete_many() or clear()")

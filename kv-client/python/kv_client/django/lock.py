@@ -1,7 +1,7 @@
-"""The lock of `cache.lock`, for programs that were written for django-redis.
+"""The lock returned by `cache.lock`, for applications written for django-redis.
 
-It is a key of the cache that holds its owner's token. Unlike `Client.lock`, nothing renews it, and it outlives its
-process: such programs count on a lock to end at its timeout, and not before.
+The lock is a cache key that holds its owner's token. Unlike `Client.lock`, it is not renewed automatically, and it
+outlives the process that acquired it. These applications rely on a lock expiring at its timeout and no earlier.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kv_client.django.values import encode
 
 _log = logging.getLogger("kv_client.django")
 
-# A program that catches the errors of redis-py must catch ours too.
+# Inherit from redis-py's exceptions if it is installed, so that code that catches them also catches ours.
 _RedisLockError = ValueError
 _RedisNotOwnedError = ValueError
 if not TYPE_CHECKING:
@@ -31,15 +31,15 @@ if not TYPE_CHECKING:
 
 
 class LockError(Conflict, _RedisLockError):
-    """The lock was not acquired."""
+    """The lock could not be acquired, or was not acquired by this caller."""
 
 
 class LockNotOwnedError(LockError, _RedisNotOwnedError):
-    """The lock has expired or was deleted, so another may have held it meanwhile."""
+    """The lock expired or was deleted, so someone else may have held it in the meantime."""
 
 
 class Lock:
-    """Has the methods and arguments of redis-py's lock. It is not reentrant."""
+    """A lock with the same methods and arguments as redis-py's lock. It is not reentrant."""
 
     def __init__(
         self,
@@ -66,14 +66,14 @@ class Lock:
         blocking_timeout: float | None = None,
         token: str | bytes | None = None,
     ) -> bool:
-        """Takes the lock, and says whether that has worked in time."""
+        """Tries to acquire the lock, and returns whether it was acquired in time."""
         sleep = self.sleep if sleep is None else sleep
         blocking = self.blocking if blocking is None else blocking
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         end = math.inf if wait is None else time.monotonic() + wait
         token = token or secrets.token_hex(16)
 
-        # Waiters only read, since even a refused write costs a sync.
+        # Poll with reads while the lock is held, because even a rejected write costs an fsync.
         while self.locked() or not self._take(token):
             seconds_left = end - time.monotonic()
             if not blocking or seconds_left <= 0:
@@ -89,33 +89,33 @@ class Lock:
         except Conflict:
             return False
         except OutcomeUnknown:
-            # If the write has happened, nobody else would release the lock.
+            # Check whether the write was applied, because nobody else would release the lock if it was.
             with suppress(KvError), self._held_by(token):
                 return True
             raise
         return True
 
     def locked(self) -> bool:
-        """Whether anybody holds the lock."""
+        """Returns whether anyone holds the lock."""
         return self._kv.get(self.name) is not None
 
     def owned(self) -> bool:
-        """Whether this caller holds the lock."""
+        """Returns whether this caller holds the lock."""
         with suppress(LockError), self._held_by(self._token()):
             return True
         return False
 
     def release(self) -> None:
-        """Frees the lock. After an outage, call it again."""
+        """Releases the lock. If this fails because of an outage, call it again."""
         self.do_release(self._token())
 
     def do_release(self, expected_token: str | bytes) -> None:
-        """Frees a lock that was acquired with this token, perhaps by another process."""
+        """Releases a lock that was acquired with the given token, possibly by another process."""
         with self._held_by(expected_token) as revision:
             self._kv.delete(self.name, if_revision=revision)
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        """Adds seconds to the time that the lock has left, or replaces that time."""
+        """Adds `additional_time` seconds to the lock's remaining time, or replaces that time with `replace_ttl`."""
         if not self.timeout:
             raise LockError(f"the lock {self.name!r} has no timeout, so it needs no extension")
 
@@ -126,7 +126,7 @@ class Lock:
         return True
 
     def reacquire(self) -> bool:
-        """Gives the lock its whole timeout again."""
+        """Resets the lock's remaining time to its full timeout."""
         return self.extend(self.timeout or 0, replace_ttl=True)
 
     def __enter__(self) -> Self:
@@ -150,7 +150,7 @@ class Lock:
 
     @contextmanager
     def _held_by(self, token: str | bytes) -> Iterator[int]:
-        """Gives the revision of the lock's key, for a write that only its owner may make."""
+        """Yields the revision of the lock's key for a conditional write, after checking that `token` owns the lock."""
         entry = self._kv.get(self.name)
         if entry is not None and entry.value == _value_of(token):
             with suppress(Conflict):

@@ -1,6 +1,6 @@
-"""Keeps a cache with `IGNORE_EXCEPTIONS` quick during an outage.
+"""Keeps a cache with `IGNORE_EXCEPTIONS` responsive during an outage.
 
-Its calls get a short timeout, but none is skipped: the shards that still work must not miss a deletion.
+Calls get a short timeout, but are never skipped, because the shards that are still available must not miss a delete.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ _UNREACHED_REVISION = 2**62
 
 
 class Outage:
-    """Lasts from a failed call until a probe succeeds. The probe has a thread, so that no request waits for it."""
+    """Tracks an outage, which lasts from a failed call until a probe succeeds.
+
+    The probe runs on its own thread, so that it doesn't block any request.
+    """
 
     def __init__(self, kv: Client, prefix: str) -> None:
         self._kv = kv
@@ -27,22 +30,23 @@ class Outage:
 
     @property
     def timeout(self) -> float | None:
-        """The timeout for a call that may fail; `None` for the client's own."""
+        """The timeout for a call whose failure can be ignored: short during an outage, else `None` for the default."""
         return _SHORT_TIMEOUT_SECS if self._prober is not None and self._prober.is_alive() else None
 
     def begin(self) -> None:
         if self.timeout is None:
             prober = self._prober = threading.Thread(target=self._probe, name="kv-cache-probe", daemon=True)
-            # A process that can start no thread keeps the whole timeout.
+            # If the process can't start a thread, calls keep their full timeout.
             with suppress(RuntimeError):
                 prober.start()
 
     def _probe(self) -> None:
-        # Calls that fail at the same moment may each start a thread. Only the last one stays.
+        # Calls that fail concurrently may each start a probe thread. Only the most recent thread keeps running.
         while self._prober is threading.current_thread():
             time.sleep(_PROBE_PAUSE_SECS)
             try:
-                # The count needs every shard. The put needs room on the disks, and then ends with `Conflict`.
+                # The count requires every shard to be available. The put requires free disk space, and then fails with
+                # `Conflict`.
                 self._kv.count(self._key)
                 self._kv.put(self._key, b"", if_revision=_UNREACHED_REVISION)
             except KvError as error:
@@ -52,5 +56,5 @@ class Outage:
 
 @functools.cache
 def outage_of(kv: Client, prefix: str) -> Outage:
-    """Django makes a cache object for each thread or request. They share what they know."""
+    """Returns the shared `Outage` for a client and prefix. Django creates a cache object per thread or request."""
     return Outage(kv, prefix)

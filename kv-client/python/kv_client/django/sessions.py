@@ -1,4 +1,7 @@
-"""Sessions that outlast an outage. They are stored as by Django's engine `cache`, so both can run at once."""
+"""A session engine whose sessions survive an outage.
+
+It uses the same storage format as Django's `cache` engine, so both engines can be in use at the same time.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ _log = logging.getLogger("kv_client.django")
 
 
 class SessionStore(cache_engine.SessionStore):
-    """Raises kv's errors. Django's engine takes them for a missing session, whose cookie is then deleted."""
+    """A session store that propagates kv errors.
+
+    Django's own engine treats an error as a missing session, which causes the session cookie to be deleted.
+    """
 
     def load(self) -> Any:
         try:
@@ -25,7 +31,8 @@ class SessionStore(cache_engine.SessionStore):
             if isinstance(error, KvError) and not isinstance(error, Invalid):
                 raise
 
-            # Such as a pickle of a class that is gone. It would fail each request of this visitor until it expires.
+            # For example, the session holds a pickle of a class that no longer exists. Raising would fail all of this
+            # visitor's requests until the session expires.
             _log.warning("a session can't be decoded, so its visitor gets a new one", exc_info=True)
             data = None
 
@@ -35,12 +42,12 @@ class SessionStore(cache_engine.SessionStore):
         return data
 
     def save(self, must_create: bool = False) -> None:
-        # A project's tests often swap the cache for one in memory.
+        # A project's tests often replace the cache with an in-memory backend.
         if must_create or self.session_key is None or not isinstance(self._cache, Cache):
             super().save(must_create)
             return
 
-        # Django checks and writes in two steps, which would undo a logout between them.
+        # Django checks and writes in two separate steps, which would undo a logout that happens in between.
         if not self._cache.set(self.cache_key, self._get_session(), self.get_expiry_age(), xx=True):
             raise UpdateError
 

@@ -1,4 +1,4 @@
-"""What the cache reads from a project's settings."""
+"""Reads the Django project settings that affect the cache."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.utils.module_loading import import_string
 
 
 def url_of(location: str | Sequence[str]) -> str:
-    """One URL for a `LOCATION`, which may have a URL for each node."""
+    """Combines a cache's `LOCATION`, which may list a separate URL for each node, into a single URL."""
     urls = re.split(r"[,;]\s*(?=kv://)", location) if isinstance(location, str) else location
     if len(urls) == 1:
         return urls[0]
@@ -37,7 +37,7 @@ def url_of(location: str | Sequence[str]) -> str:
 
 
 def is_session(key: str) -> bool:
-    """Whether a key of the cache holds the only copy of a session."""
+    """Returns whether a cache key holds the only copy of a session."""
     if not settings.configured:
         return False
     store = import_module(settings.SESSION_ENGINE).SessionStore
@@ -45,19 +45,19 @@ def is_session(key: str) -> bool:
 
 
 def ignores_outages() -> bool:
-    """The default of the option `IGNORE_EXCEPTIONS`, as in django-redis."""
+    """Returns the default for the `IGNORE_EXCEPTIONS` option, from the same setting that django-redis uses."""
     return bool(settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
 
 
 def check_session_engine(backend: type) -> None:
-    """Warns if Django's own engine keeps its sessions in this backend."""
+    """Warns if Django's own `cache` session engine is configured to store sessions in this backend."""
     if not settings.configured or cache_engine.__name__ != settings.SESSION_ENGINE:
         return
 
     try:
         configured = import_string(settings.CACHES[settings.SESSION_CACHE_ALIAS]["BACKEND"])
     except (KeyError, ImportError):
-        # Django reports that when a session is used.
+        # Django reports this misconfiguration when a session is used.
         return
     if configured is backend:
         warnings.warn(

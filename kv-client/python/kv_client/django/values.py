@@ -1,4 +1,4 @@
-"""The stored form of a cache's values."""
+"""Encodes and decodes cached values."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from typing import Any
 
 from kv_client import Entry
 
-# All versions of Python that may share the cache read this protocol. Its first byte begins no number.
+# Every Python version that may share the cache can read this protocol. A pickle's first byte can't start a number,
+# which distinguishes pickles from counters.
 _PICKLE_PROTOCOL = 5
 _PICKLE_MARK = b"\x80"
 
 
 def encode(value: Any) -> bytes:
-    # A subclass, such as `bool`, must come back as itself.
+    # Check the exact type, so that subclasses such as `bool` are pickled and keep their type.
     if type(value) is int and -(2**63) <= value < 2**63:
         return b"%d" % value
     return pickle.dumps(value, _PICKLE_PROTOCOL)

@@ -1,9 +1,9 @@
-"""Blobs as files, for pandas and all else that uses fsspec.
+"""An fsspec file system that exposes blobs as files, for pandas and other libraries that use fsspec.
 
     frame.to_csv("kvblob://reports/2027/january.csv", storage_options={"endpoints": "kv://host1:7101,host2:7101"})
 
-A path is `BUCKET/NAME`. A file appears at once when it is closed. Directories are implied by names.
-The mode `x` creates a file only if it is absent.
+Paths have the form `BUCKET/NAME`. A file becomes visible atomically when it is closed. Directories are implied by the
+file names. Mode `x` creates a file only if it doesn't exist.
 """
 
 from __future__ import annotations
@@ -32,34 +32,38 @@ __all__ = ["BlobFile", "BlobFileSystem"]
 
 Info = dict[str, Any]
 
-# Libraries pass these to any file system. This one has no event loop, no cache of listings and no directories to make.
+# Options that libraries pass to every file system. They are ignored, because this file system has no event loop,
+# listing cache or directories to create.
 _GENERAL_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
 
 
 class BlobFileSystem(AbstractFileSystem):
-    """The protocol `kvblob`. The option `endpoints` is the cluster's URL; by default `KV_ENDPOINTS` is.
+    """The file system for the `kvblob` protocol.
 
-    `url` means the same, but collides with a parameter of fsspec's functions, through which libraries pass options.
+    The `endpoints` option is the cluster URL, and defaults to the `KV_ENDPOINTS` environment variable. `url` is an
+    alias, but it collides with a parameter of the fsspec functions through which libraries pass options.
 
-    `rm` and `mv` raise `ValueError` rather than read an existing name with `?` or `[` as a pattern. `mv` leaves a file
-    that is already in its place. If one file of a move would overwrite another file of that move, `mv` raises
-    `ValueError` and moves nothing.
+    `rm` and `mv` raise `ValueError` instead of interpreting an existing name that contains `?` or `[` as a glob
+    pattern. `mv` skips files that are already at their destination. If a move would overwrite one of its own files with
+    another, `mv` raises `ValueError` and moves nothing.
 
-    A file that is never closed gives a `RuntimeWarning`. A text file that Python collects is stored, and may be
-    incomplete. A binary file that Python collects is not stored. Neither is any file that is open at the end of the
-    program or of a `multiprocessing` child.
+    A file that is never closed causes a `RuntimeWarning`. A text file that is garbage collected is stored, but may be
+    incomplete. A binary file that is garbage collected is not stored. Neither is any file that is still open when the
+    program or a `multiprocessing` child exits.
 
     In a transaction:
 
-    - Later calls see the changes of `pipe`, `copy`, `mv` and `rm`. These are committed first, in order. Their data
-      waits in a local temporary file, so `TMPDIR` needs room for all of it.
-    - Later calls do not see files from `open`, or from calls that use it, such as `put` and `write_text`. These are
-      committed last. Their data waits in kv, with up to about 2 MiB of memory for each file.
-    - A file that Python has collected counts as closed, as after `pickle.dump(model, files.open(path, "wb"))`.
-    - A closed file from `open` is dropped if a later call overwrites it, or deletes it or its directory.
-    - Close each file inside the block, since a wrapper such as that of `fsspec.open` may hold data back. Only a text
-      file from this object's `open` is sure to be whole. Any other open file is stored with a `RuntimeWarning`. If it
-      would replace a file, or if any open file is empty, the transaction raises `ValueError` and stores nothing.
+    - Changes made by `pipe`, `copy`, `mv` and `rm` are visible to later calls, and are committed first, in order. Their
+      data is buffered in a local temporary file, so `TMPDIR` needs enough space for all of it.
+    - Files written with `open`, or with calls that use it such as `put` and `write_text`, are not visible to later
+      calls, and are committed last. Their data is staged in kv, and each file uses up to about 2 MiB of memory.
+    - A file that was garbage collected counts as closed, for example after
+      `pickle.dump(model, files.open(path, "wb"))`.
+    - A closed file from `open` is discarded if a later call overwrites it, or deletes it or its directory.
+    - Close every file inside the transaction's block, because a wrapper such as the one from `fsspec.open` may buffer
+      data. Of the files left open, only text files from this object's `open` method are guaranteed to be complete. Any
+      other open file is stored with a `RuntimeWarning`. If such a file would replace an existing file, or if any open
+      file is empty, the transaction raises `ValueError` and stores nothing.
     """
 
     protocol = "kvblob"
@@ -79,12 +83,12 @@ class BlobFileSystem(AbstractFileSystem):
             if name and (blob := self._head(bucket, name)) is not None:
                 return _file_info(bucket, blob)
 
-            # A bucket needs no creation, so it always exists.
+            # Buckets don't need to be created, so a bucket always exists.
             if name and next(self._list(bucket, f"{name}/"), None) is None:
                 raise os_error(errno.ENOENT, path)
         return _directory_info(self._strip_protocol(path))
 
-    # fsspec's own versions of these take any error for "no", so an outage would look like a missing file.
+    # fsspec's default implementations return `False` on any error, so an outage would look like a missing file.
 
     def exists(self, path: str, **_: Any) -> bool:
         return self._type_of(path) is not None
@@ -127,7 +131,7 @@ class BlobFileSystem(AbstractFileSystem):
         return found if detail else list(found)
 
     def _below(self, path: str, maxdepth: int | None, withdirs: bool) -> dict[str, Info]:
-        """All that lies below a directory, sorted by name. It takes one listing, however deep the tree is."""
+        """Returns the entries under a directory, sorted by name. It uses a single listing regardless of depth."""
         bucket, name = self._split(path)
         prefix = f"{name}/" if name else ""
         found = {}
@@ -139,7 +143,7 @@ class BlobFileSystem(AbstractFileSystem):
                         directory = f"{bucket.name}/{prefix}{'/'.join(parts[:depth])}"
                         found[directory] = _directory_info(directory)
 
-                # Other programs may store a name that ends with a slash. No path can name it.
+                # Skip blob names that end with a slash. Other programs can create them, but no path can refer to them.
                 if parts[-1] and (maxdepth is None or len(parts) <= maxdepth):
                     found[f"{bucket.name}/{blob.name}"] = _file_info(bucket, blob)
         return dict(sorted(found.items()))
@@ -174,7 +178,7 @@ class BlobFileSystem(AbstractFileSystem):
                 removal.commit()
 
     def _copy_blob(self, source: str, target: str) -> int | None:
-        """Returns the revision that it has copied, unless the source is a file of the transaction."""
+        """Copies a blob. Returns the source's revision, or `None` if the source is an uncommitted file."""
         with self._read(source) as (blob, chunks):
             if (changes := self._changes) and changes.closed_files(*self._split(source)):
                 warn(f"{target} gets the old content of {source}: a transaction commits opened files last; use pipe()")
@@ -207,7 +211,7 @@ class BlobFileSystem(AbstractFileSystem):
         given = path if isinstance(path, str) else list(path)
         refuse_ambiguous(self, given)
 
-        # A directory goes with its last file.
+        # Only files need to be removed. A directory disappears with its last file.
         paths = self.expand_path(given, recursive=recursive, maxdepth=maxdepth)
         directories = {one for one in paths if recursive and self.isdir(one)}
         for one in paths:
@@ -230,7 +234,7 @@ class BlobFileSystem(AbstractFileSystem):
         if "r" in mode:
             return super().open(path, mode, block_size, cache_options, compression, **options)
 
-        # The wrappers that fsspec would add do not tell the blob whether to commit.
+        # Add our own wrappers, because fsspec's wrappers don't signal to the blob whether it should be committed.
         codec = get_compression(self._strip_protocol(path), compression)
         text_options = {name: options.pop(name, None) for name in ("encoding", "errors", "newline")}
         binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
@@ -257,7 +261,7 @@ class BlobFileSystem(AbstractFileSystem):
             changes.note_opened(*self._split(path), file)
         return file
 
-    # The store as it looks after the changes of the open transaction.
+    # These methods present the store with the open transaction's changes applied.
 
     @property
     def _changes(self) -> Changes | None:

@@ -1,4 +1,7 @@
-"""The copies, deletions and whole writes of a transaction. Its own calls see them at once, and others at its commit."""
+"""Buffers the copies, deletions and whole-file writes of an fsspec transaction.
+
+Calls in the transaction see these changes immediately. Other readers see them when the transaction commits.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +26,14 @@ from kv_client.fsspec.files import BlobFile, abandon_at_exit
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """The deletion of a blob, perhaps only at one revision."""
+    """The deletion of a blob, optionally conditional on its revision."""
 
     bucket: Bucket
     name: str
     revision: int | None = None
 
     def commit(self) -> bool:
-        """Says whether the blob has existed."""
+        """Deletes the blob and returns whether it existed."""
         path = f"{self.bucket.name}/{self.name}"
         with os_errors(path):
             if self.revision is None:
@@ -44,7 +47,7 @@ class Removal:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A blob that waits in a local file, since an upload can't be read before its commit."""
+    """An uncommitted blob, buffered in a local file because an upload can't be read until it is committed."""
 
     bucket: Bucket
     name: str
@@ -67,11 +70,11 @@ class Draft:
 
 
 class Changes:
-    """fsspec commits or discards this like one file."""
+    """The buffered changes of one transaction. fsspec commits or discards this object as if it were a single file."""
 
     def __init__(self) -> None:
         self.latest: dict[tuple[str, str], Draft | Removal] = {}
-        """By the names of the bucket and the blob."""
+        """The latest change to each blob, keyed by bucket name and blob name."""
         self._opened: dict[tuple[str, str], list[BlobFile]] = {}
         self._is_open = True
         self._steps: list[Draft | Removal] = []
@@ -101,11 +104,11 @@ class Changes:
         self._opened.setdefault((bucket.name, name), []).append(file)
 
     def closed_files(self, bucket: Bucket, name: str) -> list[BlobFile]:
-        """The files that `open` has written under a name, and that wait for the commit."""
+        """Returns the closed files that were written to this name with `open` and are waiting to be committed."""
         return [file for file in self._opened.get((bucket.name, name), ()) if file._is_finished and file._is_pending]
 
     def discard_closed(self, bucket: Bucket, name: str) -> None:
-        """Such files are committed last, so they would undo a later write or deletion."""
+        """Discards the closed files with this name. They are committed last, so they would undo a later change."""
         for file in self.closed_files(bucket, name):
             file.discard()
 
@@ -121,13 +124,13 @@ class Changes:
                 self._steps.append(step)
                 self.latest[step.bucket.name, step.name] = step
             else:
-                # Another thread has just ended the transaction.
+                # Another thread just ended the transaction, so apply the change directly.
                 step.commit()
 
     def commit(self) -> None:
         with self._lock:
             try:
-                # This comes first, so that a refusal leaves all files as they were.
+                # Close open files first, so that nothing is changed if one of them is rejected.
                 for files in list(self._opened.values()):
                     for file in files:
                         file.close_for_transaction()
@@ -166,6 +169,6 @@ class BlobTransaction(Transaction):
         self.changes = Changes()
 
     def complete(self, commit: bool = True) -> None:
-        # The files of `open` come last, since no call of the transaction has seen them.
+        # Commit files from `open` last, because they were not visible to any call in the transaction.
         self.files.appendleft(self.changes)
         super().complete(commit)

@@ -1,4 +1,4 @@
-"""The errors of the operating system, which users of files expect."""
+"""Converts kv errors to the `OSError` subclasses that users of a file API expect."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from kv_client import Conflict, Denied
 
 @contextmanager
 def os_errors(path: str, conflict: int = errno.ESTALE) -> Iterator[None]:
-    """Raises the errors that fsspec expects. All others stay as they are, so that nobody retries an unknown outcome."""
+    """Converts `Denied` and `Conflict` to the `OSError` that fsspec expects.
+
+    Other errors propagate unchanged, so that libraries don't retry a write whose outcome is unknown.
+    """
     try:
         yield
     except Denied as error:
@@ -22,5 +25,5 @@ def os_errors(path: str, conflict: int = errno.ESTALE) -> Iterator[None]:
 
 
 def os_error(number: int, path: str) -> OSError:
-    # Python chooses the subclass by the number.
+    # `OSError` picks the appropriate subclass based on the error number.
     return OSError(number, os.strerror(number), path)

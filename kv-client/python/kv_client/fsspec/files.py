@@ -1,8 +1,8 @@
-"""Open files, and what becomes of those that nobody closes.
+"""File objects, including the handling of files that are never closed.
 
-A file that was not closed may be whole, or its writer may have failed halfway. So a warning says what has happened
-to it. It is dropped, except for a text file, which Python closes when it collects it. In a transaction, whose
-end tells a success from a failure, a collected file counts as closed.
+An unclosed file may be complete, or its writer may have failed partway, so a warning reports what happened to it. The
+file is discarded unless it is a text file, which Python closes on garbage collection. In a transaction, a garbage
+collected file counts as closed, because the transaction's outcome shows whether the writer succeeded.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 
 _DROPPED = "was not closed, so its data is dropped and the old file stays, if there is one"
 
-# By their ids, since fsspec asks the store for the hash of some files.
+# Writers to abandon at exit. They are keyed by `id`, because hashing some fsspec files queries the store.
 _writers: weakref.WeakValueDictionary[int, BlobFile | Changes] = weakref.WeakValueDictionary()
 
 
 class BlobFile(AbstractBufferedFile):
-    """A blob that is read or written. A reader keeps to the revision that it has opened."""
+    """A file object for reading or writing a blob. A reader only ever reads the revision that it opened."""
 
     def __init__(self, fs: BlobFileSystem, path: str, mode: str, **options: Any) -> None:
         self._upload: Upload | None = None
         self._is_pending = False
         self._is_forgotten = False
         self._process = os.getpid()
-        # Those of this module, innermost first.
+        # The wrappers from this module around the file, innermost first.
         self._wrappers: list[weakref.ref[Any]] = []
         self._handle: weakref.ref[Handle] | None = None
         if mode == "rb":
@@ -53,7 +53,7 @@ class BlobFile(AbstractBufferedFile):
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         with self.fs._read(self.path, start, end) as (blob, chunks):
-            # A file of a transaction gets its revision only at the commit.
+            # A file written in a transaction has no revision until it is committed, so compare checksums too.
             if self.details["revision"] not in (None, blob.revision) or self.details["sha256"] != blob.sha256.hex():
                 raise OSError(errno.ESTALE, "the blob was replaced since it was opened; open it again", self.path)
             return b"".join(chunks)
@@ -62,13 +62,14 @@ class BlobFile(AbstractBufferedFile):
         try:
             super().flush(force)
         except (KvError, OSError):
-            # The upload has ended, and this error tells the writer.
+            # The upload was aborted. This exception informs the writer, so no warning is needed later.
             self._is_pending = False
             raise
 
     def _initiate_upload(self) -> None:
         bucket, name = self.fs._split(self.path)
-        # The store still has a blob that the transaction has deleted, and would refuse the upload at its start.
+        # A blob that the transaction deleted still exists in the store, so `if_absent` would reject the upload as soon
+        # as it starts.
         if_absent = self.mode == "xb" and (self.autocommit or not self.fs._is_removed(bucket, name))
         self._upload = bucket.upload(name, if_absent=if_absent)
 
@@ -81,11 +82,15 @@ class BlobFile(AbstractBufferedFile):
 
     @property
     def _is_finished(self) -> bool:
-        """Whether the program has closed the file, or can no longer reach it."""
+        """Whether the application has closed the file or no longer holds a reference to it."""
         return self.closed or (self._handle is not None and self._handle() is None)
 
     def close_for_transaction(self) -> None:
-        """Closes a file that is still open. A wrapper that another library has put around it may hold back data."""
+        """Closes the file before its transaction commits.
+
+        If the application left the file open, warns or raises `ValueError` when the file may be incomplete, because
+        another library's wrapper may still be buffering data.
+        """
         if self._is_finished:
             self.close()
             return
@@ -105,7 +110,7 @@ class BlobFile(AbstractBufferedFile):
             layer.close()
 
     def _layers(self) -> list[Any]:
-        """The file with its wrappers, outermost first. A text wrapper that was detached has no buffer."""
+        """Returns the file and its wrappers, outermost first. Detached text wrappers, with no buffer, are skipped."""
         wrappers = [weak() for weak in reversed(self._wrappers)]
         return [*(one for one in wrappers if one is not None and getattr(one, "buffer", self) is not None), self]
 
@@ -133,7 +138,7 @@ class BlobFile(AbstractBufferedFile):
         self.close()
 
     def _dealloc_warn(self, _wrapper: object) -> None:
-        """Python's text and buffered files call this when they are collected, before they flush and close."""
+        """Hook that Python's text and buffered wrappers call on garbage collection, before they flush and close."""
         if self._is_pending and self.autocommit:
             self._is_forgotten = True
 
@@ -146,7 +151,7 @@ class BlobFile(AbstractBufferedFile):
             self._abandon()
 
     def _store(self) -> str:
-        """Describes the outcome."""
+        """Tries to store a file that was never closed, and returns a description of the outcome for the warning."""
         try:
             super().close()
         except FileExistsError:
@@ -159,7 +164,7 @@ class BlobFile(AbstractBufferedFile):
         self._abandon()
 
     def _abandon(self) -> None:
-        # The child of a fork has only a copy of its parent's file.
+        # A forked child only has a copy of its parent's file, so no data is lost there.
         is_lost = self._is_pending and self._process == os.getpid()
         self.discard()
         if is_lost:
@@ -170,9 +175,10 @@ class BlobFile(AbstractBufferedFile):
 
 
 class Handle(BlobFile):
-    """What the program gets for a file of a transaction. All its state is in that file.
+    """A proxy that the application receives for a file opened in a transaction. All state is in the underlying file.
 
-    The transaction keeps the file alive, so only the end of this object shows that the program has dropped it.
+    The transaction keeps the underlying file alive, so only the collection of this proxy shows that the application
+    dropped the file.
     """
 
     def __init__(self, file: BlobFile) -> None:
@@ -186,18 +192,21 @@ class Handle(BlobFile):
         setattr(self._file, name, value)
 
     def __del__(self) -> None:
-        """The transaction closes the file, since an error here would reach nobody."""
+        """Does nothing. The transaction closes the file instead, because an error raised here would be lost."""
 
 
 class CompressedWriter(io.BufferedIOBase):
-    """Closes the blob after its compressor. Most compressors leave their file open, which would never be committed."""
+    """A compressing wrapper that closes the blob file after closing the compressor.
+
+    Most compressors leave the underlying file open, so the blob would otherwise never be committed.
+    """
 
     def __init__(self, file: BlobFile, compressor: Any) -> None:
         self._file = file
         self._compressor = compressor
         self._wrappers = file._wrappers
         self._wrappers.append(weakref.ref(self))
-        # The bytes written, as in a `BlobFile`. Not every compressor can `tell`.
+        # Number of bytes written, like `BlobFile.loc`. Not every compressor supports `tell`.
         self.loc = 0
 
     @property
@@ -220,7 +229,7 @@ class CompressedWriter(io.BufferedIOBase):
                 self._compressor.close()
 
     def discard(self) -> None:
-        # The compressor insists on writing its end, and some then close the file, which must not commit.
+        # A compressor always writes its trailer on close, and some then close the file. That must not commit the blob.
         self._file.autocommit = False
         with suppress(KvError, OSError):
             self._compressor.close()
@@ -235,16 +244,17 @@ class CompressedWriter(io.BufferedIOBase):
         self._file._dealloc_warn(wrapper)
 
     def __del__(self) -> None:
-        # Some compressors close their file, which must not pass for the writer's own close.
+        # Some compressors close the underlying file, which must not be mistaken for an explicit close by the
+        # application.
         self._dealloc_warn(self)
 
-        # The file then settles itself. If it was discarded, it refuses the compressor's last bytes.
+        # The file then stores or discards itself. If it was already discarded, it rejects the compressor's final bytes.
         with suppress(ValueError):
             self._compressor.close()
 
 
 class TextWriter(io.TextIOWrapper):
-    """Leaves the old blob if its `with` block fails."""
+    """A text wrapper that leaves the old blob unchanged if its `with` block raises an exception."""
 
     buffer: Any
 
@@ -259,7 +269,7 @@ class TextWriter(io.TextIOWrapper):
 
 
 def abandon_at_exit(writer: BlobFile | Changes) -> None:
-    """Has the writer warn of its lost data, even in a process that ends without collecting its objects."""
+    """Registers a writer to warn about its lost data at exit, even if the process skips garbage collection."""
     _exit.prepare(os.getpid())
     _writers[id(writer)] = writer
 

@@ -1,7 +1,7 @@
-"""Which file a move takes where.
+"""Plans the source and destination of each file in a move.
 
-fsspec copies, and then deletes whatever its first argument names by then. That may be the copy, or a file that it has
-not copied. So a move is planned and checked first.
+fsspec implements a move by copying, and then deleting whatever the source argument matches at that point. That can
+include the copy, or a file that was never copied. Moves are therefore planned and validated first.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from fsspec.spec import AbstractFileSystem
 
 
 class _DryRun:
-    """A file system that only notes its copies. Thus a move reads its paths exactly as a copy does."""
+    """A file system proxy that only records copies, so that a move can resolve paths exactly as a copy does."""
 
     def __init__(self, files: AbstractFileSystem) -> None:
         self._files = files
@@ -28,10 +28,13 @@ class _DryRun:
 
 
 def refuse_ambiguous(files: AbstractFileSystem, given: str | list[str]) -> None:
-    """fsspec reads the name `a[1]` as a pattern, so it would delete or move `a1` instead."""
+    """Raises `ValueError` if a path exists, but would select other files or miss itself when read as a glob pattern.
+
+    For example, fsspec treats the name `a[1]` as a pattern, and would delete or move `a1` instead.
+    """
     paths = {files._strip_protocol(path) for path in ([given] if isinstance(given, str) else given)}
     for path in paths:
-        # Whoever writes only a star means the pattern.
+        # If `*` is the only special character, assume that the caller means a pattern.
         if ("[" in path or "?" in path) and files.exists(path):
             matches = set(files.glob(path))
             if path not in matches or matches - paths:
@@ -44,7 +47,7 @@ def refuse_ambiguous(files: AbstractFileSystem, given: str | list[str]) -> None:
 def plan_move(
     files: AbstractFileSystem, origin: str | list[str], goal: str | list[str], recursive: bool, maxdepth: int | None
 ) -> list[tuple[str, str]]:
-    """The source and the target of each file that is not yet in its place."""
+    """Returns a `(source, target)` pair for each file that is not already at its destination."""
     if files._strip_protocol(origin) == files._strip_protocol(goal):
         return []
 
@@ -54,7 +57,7 @@ def plan_move(
     if not are_pairs:
         refuse_ambiguous(files, origin)
 
-    # A copy would pass over these directories without a word.
+    # A copy would silently skip these directories.
     if are_pairs or not recursive:
         for path in origin if isinstance(origin, list) else [origin]:
             if files.isdir(path):

@@ -1,4 +1,4 @@
-"""Stores for the tests of applications. With pytest, the fixtures `kv_memory` and `kv_cluster` give one of each."""
+"""Stores for testing applications, also available as the pytest fixtures `kv_memory` and `kv_cluster`."""
 
 from kv_client.testing.cluster import Cluster
 from kv_client.testing.memory import MemoryKv

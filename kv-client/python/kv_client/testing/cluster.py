@@ -1,4 +1,4 @@
-"""A real cluster in a child process."""
+"""A real kv cluster for tests, running in a child process."""
 
 from __future__ import annotations
 
@@ -13,26 +13,30 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, Self
 
-# The cluster removes its data before it ends. After this time it is killed.
+# How long the cluster process has to remove its data and exit before it is killed.
 _END_SECS = 30
 
 
 class Cluster:
-    """Nodes on free ports of this machine, with their data in a temporary directory. They are numbered from 1.
+    """A local cluster for tests.
 
-    The cluster is ready when the constructor returns. It ends when it is closed or collected, or with this process.
-    The program `kv-server` is that of the variable `KV_SERVER`, the one beside the interpreter, or the one on `PATH`.
+    Its nodes are numbered from 1, listen on free ports, and store their data in a temporary directory. The cluster is
+    ready when the constructor returns. It shuts down when it is closed or garbage collected, or when this process
+    exits.
+
+    The `kv-server` executable is taken from the `KV_SERVER` environment variable, the Python interpreter's directory or
+    `PATH`, in that order.
     """
 
     url: str
-    """The address for `Client`. That of a secure cluster names the certificate of its administrator."""
+    """The URL to pass to `Client`. For a secure cluster, it includes the path of the administrator's certificate."""
 
     def __init__(self, nodes: int = 3, *, secure: bool = False, shards: int = 12) -> None:
         command = [_find_server(), "playground", "--json", f"--nodes={nodes}", f"--shards={shards}"]
         if secure:
             command.append("--secure")
 
-        # In a session of its own, Ctrl-C reaches only the test, which may still need the cluster to clean up.
+        # Start a new session, so that Ctrl-C only reaches the test, which may still need the cluster for cleanup.
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8", start_new_session=True
         )
@@ -41,24 +45,24 @@ class Cluster:
         self.url = self._read()["url"]
 
     def kill(self, node: int) -> None:
-        """Ends a node at once, as a crash does."""
+        """Stops a node abruptly, to simulate a crash."""
         self._run(f"\\kill {node:d}")
 
     def restart(self, node: int) -> None:
-        """Starts a killed node again, on its data and its ports. It serves some moments later."""
+        """Restarts a killed node with its previous data and ports. The node starts serving shortly afterwards."""
         self._run(f"\\restart {node:d}")
 
     def partition(self, one: Iterable[int], other: Iterable[int]) -> None:
-        """Cuts all links between two groups of nodes. Clients still reach both."""
+        """Creates a network partition between two groups of nodes. Clients can still reach both groups."""
         sides = (",".join(f"{node:d}" for node in side) for side in (one, other))
         self._run(f"\\partition {' '.join(sides)}")
 
     def heal(self) -> None:
-        """Restores all links."""
+        """Removes all network partitions between the nodes."""
         self._run("\\heal")
 
     def close(self) -> None:
-        """Ends all nodes, and removes their data."""
+        """Stops all nodes and deletes their data."""
         self._end()
 
     def __enter__(self) -> Self:
@@ -102,11 +106,11 @@ def _find_server() -> str:
 
 
 def _end(process: subprocess.Popen[str], owner: int) -> None:
-    # The child of a fork must leave the cluster to its parent.
+    # A forked child must not shut down its parent's cluster.
     if os.getpid() != owner:
         return
 
-    # The end of the input would not do, since such a child may hold the pipe open.
+    # Closing stdin would not be enough, because a forked child may still hold the pipe open.
     try:
         process.communicate("\\quit\n", timeout=_END_SECS)
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""A store in memory."""
+"""An in-memory store for tests."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ Operations: TypeAlias = Literal[
 
 
 class MemoryKv:
-    """A store in this process, with a cluster's results and messages. It never fails by itself."""
+    """An in-memory store with the same results and messages as a cluster. It has no faults unless you inject them."""
 
     def __init__(self) -> None:
         self._native = _native.MemoryKv()
 
     def client(self) -> kv_client.Client:
-        """A new blocking client. All clients of a store see the same entries."""
+        """Returns a new blocking client. All clients of a store share the same data."""
         return kv_client.Client._of(self._native.client(), "a store in memory")
 
     def aio_client(self) -> kv_client.aio.Client:
-        """A new client for asyncio."""
+        """Returns a new asyncio client for this store."""
         return kv_client.aio.Client._of(self._native.client(), "a store in memory")
 
     def fail(
@@ -37,10 +37,11 @@ class MemoryKv:
         times: int | None = 1,
         after_the_fact: bool = False,
     ) -> None:
-        """Makes the next operation raise this class of error, without an effect.
+        """Injects a failure: the next operation raises the given error class and has no effect.
 
-        `only` and `key` choose which operations fail, and `times=None` makes them fail until `heal`. With
-        `after_the_fact` a write takes effect, and raises `OutcomeUnknown`. A read never raises that, but `Timeout`.
+        `only` and `key` restrict which operations fail. With `times=None`, they keep failing until `heal` is called.
+        With `after_the_fact`, a write takes effect and then raises `OutcomeUnknown`. Reads never raise
+        `OutcomeUnknown`, and raise `Timeout` instead.
         """
         if not (isinstance(error, type) and issubclass(error, KvError)):
             raise TypeError("fail takes a class of kv_client.errors, such as Unavailable")
@@ -54,13 +55,13 @@ class MemoryKv:
         )
 
     def heal(self) -> None:
-        """Removes all failures that have not occurred yet."""
+        """Removes all injected failures that have not been triggered yet."""
         self._native.heal()
 
     def advance(self, time: Time) -> None:
-        """Moves the store's clock forwards, so that keys expire and messages become due without a wait."""
+        """Advances the store's clock, so that keys expire and delayed messages become due without any real waiting."""
         self._native.advance(time)
 
     def forget_history(self) -> None:
-        """Forgets all changes so far. Open snapshots, and watches from an older token, get `HistoryLost`."""
+        """Discards the change history. Open snapshots, and watches resumed from an older token, get `HistoryLost`."""
         self._native.forget_history()

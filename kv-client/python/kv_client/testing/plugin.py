@@ -1,4 +1,4 @@
-"""The fixtures for pytest, which finds them by an entry point."""
+"""Fixtures for pytest, which discovers them through an entry point."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from kv_client.testing import Cluster, MemoryKv
 
 @pytest.fixture
 def kv_memory() -> MemoryKv:
-    """An empty store in memory. `kv_memory.client()` is a client of it."""
+    """Provides an empty in-memory store. Call `kv_memory.client()` to get a client for it."""
     return MemoryKv()
 
 
 @pytest.fixture
 def kv_cluster() -> Iterator[Cluster]:
-    """A new cluster of three nodes for this test. `kv_client.Client(kv_cluster.url)` is a client of it."""
+    """Provides a new three-node cluster for the test. Connect to it with `kv_client.Client(kv_cluster.url)`."""
     with Cluster() as cluster:
         yield cluster
