@@ -1,5 +1,5 @@
-//! The client of kv, a replicated and sharded key-value store. It sends each operation to the node that leads the key's
-//! shard, and retries until it has an answer or the deadline has passed.
+//! The client for kv, a replicated and sharded key-value store. It sends each operation to the leader of the key's
+//! shard, and retries until it gets a response or the deadline expires.
 //!
 //! ```no_run
 //! # async fn example() -> kv_client::Result<()> {
@@ -15,55 +15,59 @@
 //! ```
 //!
 //! # Beyond get and put
-//! | for | see |
+//! | feature | see |
 //! |---|---|
-//! | ranges of keys, in order | [`Client::scan`] |
-//! | whole ranges, in parallel | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
-//! | a whole range at one moment | [`Client::snapshot`] |
-//! | keys that expire | [`Put::ttl`], [`Client::renew`], [`Client::ttl`] |
+//! | ordered range scans | [`Client::scan`] |
+//! | parallel operations on a range | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
+//! | point-in-time reads of a range | [`Client::snapshot`] |
+//! | expiring keys | [`Put::ttl`], [`Client::renew`], [`Client::ttl`] |
 //! | counters | [`Client::increment`] |
-//! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
-//! | changes as they happen | [`Client::watch`] |
+//! | multi-key transactions | [`Client::transact`], [`Client::transaction`] |
+//! | change notifications | [`Client::watch`] |
 //! | messages and queues | [`topics`] |
 //! | a local copy of a prefix | [`Client::watched_map`] |
 //! | values of any size | [`Client::blobs`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
-//! | bounded reads from the client's memory | [`ClientBuilder::near_cache`] |
+//! | bounded-staleness reads from a client-side cache | [`ClientBuilder::near_cache`] |
 //!
 //! # Guarantees
-//! * **A write happens at most once**, however often it is sent. Each write carries a number in a session with its
-//!   shard, by which the shard recognizes a repetition.
-//! * **Every error says whether the operation may have taken effect** ([`Error::outcome`]). `NotApplied` is certain.
-//! * **Every call ends** within its deadline, 5 s by default, retries included. The failure of a node is only latency,
-//!   as long as a majority of each shard's replicas remains. A scan has a deadline for each page, a watch one for its
-//!   start, and a lock waits as long as its caller allows.
-//! * **Concurrent operations share messages.** There is one connection to each node, opened when it is first needed.
-//!   Idle subscribers and consumers share a second one. Watches share connections of their own.
+//! * **A write is applied at most once**, however often it is retried. Each write carries a sequence number within the
+//!   client's session with the shard, which the shard uses to detect duplicates.
+//! * **Every error reports whether the operation may have taken effect** ([`Error::outcome`]). `NotApplied` is
+//!   definite.
+//! * **Every call returns** within its deadline (5 s by default), including retries. A node failure only adds latency,
+//!   as long as each shard still has a quorum. For a scan the deadline applies to each page, and for a watch it applies
+//!   to starting the watch. Acquiring a lock waits as long as the caller allows.
+//! * **Concurrent operations are batched.** The client opens one connection to each node, on first use. Idle
+//!   subscribers and consumers share a second connection, and watches share a separate set of connections.
 //!
 //! # Limits
-//! * Connections are encrypted only with [`Tls`]. Without it, use them only within a trusted network.
-//! * Sessions end with the process. After a restart, an application can't find out the outcome of a write from before.
+//! * Connections are only encrypted if [`Tls`] is configured. Without it, use the client only on a trusted network.
+//! * Sessions don't survive the process. After a restart, an application can't determine the outcome of a write that it
+//!   sent before the restart.
 //!
 //! # Features
-//! * `cli`, on by default: the command line `kv`. It enables `load`.
-//! * `backup`: the module `backup`, for backups and restores.
-//! * `load`: the module `load`, a load generator.
-//! * `blocking`: the module `blocking`, for programs without async.
-//! * `json`: the module `json`, for values as the application's own types. It enables `serde`.
-//! * `object-store`: a [bucket](blobs::Bucket) is an `object_store::ObjectStore`.
-//! * `serde`: [`Revision`] implements `Serialize` and `Deserialize`.
+//! * `cli` (default): the `kv` command-line tool. Enables `load`.
+//! * `backup`: the `backup` module, for backups and restores.
+//! * `load`: the `load` module, a load generator.
+//! * `blocking`: the `blocking` module, for programs that don't use async.
+//! * `json`: the `json` module, which stores the application's own types as values. Enables `serde`.
+//! * `object-store`: implements `object_store::ObjectStore` for a [bucket](blobs::Bucket).
+//! * `serde`: implements `Serialize` and `Deserialize` for [`Revision`].
 //!
-//! An application that embeds the client needs none: set `default-features = false`.
+//! An application that embeds the client doesn't need any of these: set `default-features = false`.
 //!
 //! # Testing an application
-//! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
+//! [`testing::MemoryKv`] provides a [`Client`] backed by an in-memory store. Tests can inject failures into selected
+//! operations.
 
-// `kv` compiles the module `backup` too, so the module calls the library `kv_client`. bin/kv/main.rs says why.
+// The `backup` module is also compiled into the `kv` binary, so it refers to this library as `kv_client`. See
+// bin/kv/main.rs for the reason.
 #[cfg(feature = "backup")]
 extern crate self as kv_client;
 
-// The layers. Each imports only those before it, by their full paths.
-#[doc(hidden)] // For the programs of this repository.
+// The crate's layers, from the bottom up. Each layer imports only earlier ones, using their full paths.
+#[doc(hidden)] // Only for this repository's binaries.
 pub mod text;
 
 mod model;
@@ -75,7 +79,7 @@ mod api;
 pub mod blobs;
 
 #[cfg(any(feature = "backup", feature = "cli"))]
-#[doc(hidden)] // For `kv import`, and for the module `backup`, also as a part of `kv`.
+#[doc(hidden)] // For `kv import` and the `backup` module, which is also compiled into `kv`.
 pub mod import;
 
 pub mod admin;
@@ -97,7 +101,7 @@ pub use admin::status::{
         ShardStatus,
     },
 };
-#[doc(hidden)] // For the server.
+#[doc(hidden)] // Only for kv-server.
 pub use api::backend::Relay;
 #[cfg(feature = "blocking")]
 pub use api::blocking;
@@ -145,22 +149,23 @@ pub use model::{
     value::IntoValue,
     watch_token::WatchToken,
 };
-#[doc(hidden)] // For the server.
+#[doc(hidden)] // Only for kv-server.
 pub use net::transport;
 pub use net::{
     dial::{credential::TOKEN_VARIABLE, settings::CONNECT_TIMEOUT_DEFAULT, tls::Tls},
     forward,
 };
 #[cfg(feature = "console")]
-#[doc(hidden)] // For the programs of this repository.
+#[doc(hidden)] // Only for this repository's binaries.
 pub use tools::console;
 #[cfg(feature = "load")]
 pub use tools::load;
 #[cfg(feature = "console")]
-#[doc(hidden)] // For `kv` and the server.
+#[doc(hidden)] // Only for `kv` and kv-server.
 pub use tools::{ticket, topic_text};
 
-// A test of the default features: this comparison is ambiguous once the library links `serde_json`, here and in every
-// application. Only clippy compiles it, since an application's own features may make a dependency link that crate.
+// Checks that the default features don't link `serde_json`. Linking it makes this comparison ambiguous, both here and
+// in every application. The check is only compiled under clippy, because an application's own features may cause a
+// dependency to link that crate.
 #[cfg(all(clippy, feature = "cli", not(any(feature = "backup", feature = "json", feature = "object-store"))))]
 const _: fn(usize, &[usize]) -> bool = |count, numbers| count == numbers.iter().sum();

@@ -1,7 +1,8 @@
-//! Writes entries of another time into a cluster that serves, for `kv import` and for restores.
+//! Writes previously exported or backed-up entries into a live cluster, for `kv import` and for restores.
 //!
-//! Most keys stand alone, and are simply put. The keys of a topic or a blob mean something only together. An [`Import`]
-//! lets each of these appear whole, or leaves it out and says so. A [`Catalog`] tells that beforehand.
+//! Most keys are independent and are written with a plain put. The keys of a topic or a blob are only meaningful
+//! together, so an [`Import`] either makes the topic or blob visible as a whole, or skips it and reports that. A
+//! [`Catalog`] determines in advance which ones would be skipped.
 
 mod catalog;
 
@@ -36,18 +37,18 @@ use crate::{
     text::shown,
 };
 
-/// Whether an entry is a part of a topic or of a bucket of blobs.
+/// Returns whether an entry belongs to a topic or a blob bucket.
 pub fn is_part(key: &[u8], value: &Bytes) -> bool {
     TopicKey::of(key, value).is_some() || BlobKey::of(key, value).is_some()
 }
 
-/// Whether the keys with a prefix may have such a part.
+/// Returns whether any key with this prefix could belong to a topic or a blob bucket.
 pub fn may_have_parts(prefix: &[u8]) -> bool {
     [TOPICS, BLOBS].map(str::as_bytes).iter().any(|parts| parts.starts_with(prefix) || prefix.starts_with(parts))
 }
 
-/// One import. It keeps some hundred bytes for each blob and each partition of a topic until its end, and some dozen for
-/// each delayed message.
+/// An import in progress. Until it finishes, it holds a few hundred bytes of memory per blob and per topic partition,
+/// and a few dozen bytes per delayed message.
 #[derive(Debug)]
 pub struct Import {
     client: Client,
@@ -57,14 +58,15 @@ pub struct Import {
     written: AtomicU64,
 }
 
-/// How an import writes.
+/// Options that control how an import writes its entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
-    /// Whether keys and blobs that the cluster has stay as they are. Its topics always do.
+    /// Whether to leave keys and blobs that already exist in the cluster unchanged. Existing topics are never
+    /// overwritten.
     pub only_missing: bool,
-    /// Whether the source has each partition whole or not at all, as a backup does.
+    /// Whether each topic partition in the source is known to be either complete or absent, as it is in a backup.
     pub has_whole_partitions: bool,
-    /// Time for each put, if it is not the client's.
+    /// Timeout for each put, or `None` to use the client's deadline.
     pub deadline: Option<Duration>,
 }
 
@@ -73,20 +75,21 @@ pub struct ImportOptions {
 pub struct Imported {
     /// The number of keys that were written.
     pub written: u64,
-    /// A sentence for each topic and each blob that was left out.
+    /// One human-readable explanation for each topic or blob that was skipped.
     pub left_out: Vec<String>,
 }
 
 impl Import {
-    /// Begins an import.
+    /// Starts an import that writes through `client`.
     pub fn new(client: &Client, options: ImportOptions) -> Self {
         let client = client.clone();
         Self { client, options, topics: Mutex::default(), buckets: Mutex::default(), written: AtomicU64::new(0) }
     }
 
-    /// Writes an entry sync. A [part](is_part) counts only after [`Self::finish`]. Many calls may be under way at once.
+    /// Writes an entry with sync durability. An entry that [belongs to a topic or blob](is_part) only takes effect
+    /// after [`Self::finish`]. Many calls can run concurrently.
     pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<()> {
-        // Parts are rare, and their futures large.
+        // Topic and blob keys are rare and their futures are large, so those futures are boxed.
         let has_written = if let Some((name, role)) = TopicKey::of(&key, &value) {
             let topic = self.topic(name);
             Box::pin(topic.put(role, &key, value, ttl)).await.map(|()| false)?
@@ -117,7 +120,8 @@ impl Import {
         }
     }
 
-    /// Lets the topics and blobs appear that have come whole. All puts must have ended.
+    /// Makes all completely imported topics and blobs visible, and reports those that were skipped. All puts must have
+    /// finished first.
     pub async fn finish(&self) -> Result<Imported> {
         let mut imported = Imported { written: self.written.load(Ordering::Relaxed), left_out: Vec::new() };
 

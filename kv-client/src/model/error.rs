@@ -1,69 +1,76 @@
-//! Errors: what went wrong, and whether the operation took effect.
+//! Error types, which describe what went wrong and whether the operation took effect.
 //!
-//! Check [`Error::outcome`] first. After `NotApplied` a write did not happen and never will. After `Unknown` it may
-//! have happened, or may still happen. [`Error::kind`] says what to do next.
+//! Check [`Error::outcome`] first. `NotApplied` means that a write was not applied and never will be. `Unknown` means
+//! that it may have been applied, or may still be applied later. [`Error::kind`] indicates how to react.
 
 use std::{borrow::Cow, fmt, time::Duration};
 
 use super::types::{Entry, Revision};
 
-/// The result of a call.
+/// The result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The kind of an error, which says what to do next. A missing key is not an error: a read returns `None`.
+/// The category of an error, which indicates how to react to it. A missing key is not an error: the read returns
+/// `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Wait and try again. No node that can serve the key could be reached within the deadline, or its shard has no
-    /// leader with a majority.
+    /// No node that can serve the key was reachable before the deadline, or the key's shard has no leader with a
+    /// quorum. Wait and retry.
     Unavailable,
-    /// Wait for [`Error::retry_after`] and try again. A queue is full, in this client or at the node.
+    /// A queue is full, either in this client or on the node. Wait for [`Error::retry_after`] and retry.
     Overloaded,
-    /// Free space on the node. Until then it accepts no puts, and deletes only while half of its reserve is left.
-    /// The disk may still have gigabytes free: by default puts leave room for a merge of the node's largest shard.
+    /// The node is low on disk space. Until space is freed it rejects puts, and accepts deletes only while half of its
+    /// reserve remains. The disk may still have gigabytes free, because by default puts leave enough headroom to
+    /// compact (merge) the node's largest shard.
     DiskFull,
-    /// Try again, or set a longer deadline. The deadline passed before the call was complete.
+    /// The deadline expired before the call completed. Retry, or set a longer deadline.
     Timeout,
-    /// Read the key and decide. The write's session expired while the write was under way. It happened at most once.
+    /// The session expired while the write was in flight. The write was applied at most once. Read the key to decide
+    /// whether to retry.
     SessionExpired,
-    /// Read the key again and decide. The condition of a write or a requirement of a transaction did not hold, or another
-    /// holds the lock. [`Error::current`] has the key's revision.
-    /// An [admin operation](crate::admin) fails with this if a later one has replaced it.
+    /// A write's condition or a transaction's requirement was not met, or the lock is held by someone else. Read the
+    /// key again before deciding whether to retry. [`Error::current`] returns the key's current revision.
+    ///
+    /// An [admin operation](crate::admin) fails with this kind if a later operation superseded it.
     Conflict,
-    /// Correct the request. It can never succeed as it is.
+    /// The request is invalid, and can never succeed unless it is corrected.
     Invalid,
-    /// Upgrade the nodes that the message names. They run a version that can't do this.
+    /// Some nodes run a version that doesn't support this operation. Upgrade the nodes named in the error message.
     Unsupported,
-    /// Check the addresses. They belong to another cluster, or to more than one.
+    /// The addresses belong to a different cluster, or to more than one cluster. Check the addresses.
     WrongCluster,
-    /// Look at `kv status`. No node could serve the request, and at least one of those asked has a replica that is out
-    /// of service. The shard serves again when a majority of its replicas does.
+    /// No node could serve the request, and at least one of the nodes that were tried has a replica that is out of
+    /// service. The shard recovers once a quorum of its replicas is back in service. Check `kv status`.
     Corrupt,
-    /// Report it. This is a bug.
+    /// An internal error. This is a bug, so please report it.
     Internal,
-    /// Check the token, the user's rights and the certificates. The nodes don't allow this client the call, or it does not
-    /// accept them.
+    /// The nodes don't authorize this client to make the call, or the client doesn't trust the nodes. Check the token,
+    /// the user's permissions and the certificates.
     Denied,
-    /// Check the name, or create it. There is no such topic or group.
+    /// The topic or consumer group does not exist. Check the name, or create it.
     NotFound,
-    /// Wait for the topic's consumers, or raise its limits. It takes no further message.
+    /// The topic is full and accepts no more messages. Wait for its consumers to catch up, or raise its limits.
     Full,
-    /// Subscribe from the start, or from now. The position is from before a deletion or a restore of the topic.
-    /// After a read of a [snapshot](crate::Snapshot) that has ended: open a new one, and read from the start.
+    /// The requested position or snapshot is no longer available.
+    ///
+    /// For a topic, the position predates a deletion or restore of the topic: subscribe again from the start or from
+    /// now. For a [snapshot](crate::Snapshot) that is no longer open, open a new one and restart the read from the
+    /// beginning.
     HistoryLost,
 }
 
-/// Whether the operation took effect.
+/// Whether a failed operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It did not take effect, and never will.
+    /// The operation did not take effect, and never will.
     NotApplied,
-    /// It may have taken effect, or may still do so. It happens at most once.
+    /// The operation may have taken effect, or may still take effect later. It is applied at most once.
     Unknown,
 }
 
 impl Outcome {
-    /// The end of an error's text.
+    /// Returns the suffix that is appended to the message of an error with this outcome.
     fn remark(self) -> &'static str {
         match self {
             Self::NotApplied => "",
@@ -72,7 +79,7 @@ impl Outcome {
     }
 }
 
-/// A failed call.
+/// The error returned by a failed client call.
 #[derive(Clone, thiserror::Error)]
 #[error("{message}{}", .outcome.remark())]
 pub struct Error {
@@ -100,52 +107,54 @@ impl fmt::Debug for Error {
 }
 
 impl Error {
-    /// The kind of the error, which says what to do next.
+    /// Returns the error's category, which indicates how to react to it.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// Whether the operation took effect.
+    /// Returns whether the operation may have taken effect despite the error.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         self.outcome
     }
 
-    /// Whether the same call can be made again without the risk of doing it twice, and may then succeed. The client
-    /// itself has already retried as often as the deadline allowed.
+    /// Returns whether a retry could succeed and is safe, with no risk of applying the operation twice. The client has
+    /// already retried as often as the deadline allowed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.is_transient() && self.outcome == Outcome::NotApplied
     }
 
-    /// Whether the cause may pass, as an outage does. A consumer or a subscriber can be read on after such an error.
-    /// A write that has failed with it may have happened all the same: see [`Self::outcome`].
+    /// Returns whether the cause of the error may be temporary, such as an outage. A consumer or subscriber can keep
+    /// reading after such an error. A write that failed with it may still have been applied: see [`Self::outcome`].
     #[must_use]
     pub fn may_pass(&self) -> bool {
         self.is_transient() || matches!(self.kind, ErrorKind::SessionExpired | ErrorKind::Corrupt)
     }
 
-    /// Whether the cause may go away with time.
+    /// Returns whether the error's cause is temporary, such as a timeout or an overload, regardless of the outcome.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Timeout)
     }
 
-    /// How long to wait before trying again, if the node said so.
+    /// Returns how long to wait before retrying, if the node suggested a delay.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after
     }
 
-    /// With [`ErrorKind::Conflict`]: the key's revision. `None` if the key is absent, and with every other kind.
+    /// Returns the key's current revision after an [`ErrorKind::Conflict`]. Returns `None` if the key is absent, and
+    /// for all other error kinds.
     #[must_use]
     pub fn current(&self) -> Option<Revision> {
         self.current
     }
 
-    /// With [`ErrorKind::Conflict`], if the write asked for the previous entry: the key's current entry. `None` if the
-    /// key is absent ([`Error::current`] is `None` too then), if the write was sent again and the shard no longer
-    /// remembers the entry, or if the cluster's version does not send it.
+    /// Returns the key's current entry after an [`ErrorKind::Conflict`], if the write requested the previous entry.
+    ///
+    /// Returns `None` if the key is absent (in which case [`Error::current`] is also `None`), if the write was retried
+    /// and the shard no longer has the entry cached, or if the cluster runs a version that doesn't send it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -160,8 +169,11 @@ impl Error {
         self.current_entry.as_deref()
     }
 
-    /// With [`ErrorKind::Conflict`] of a transaction: the key of the first requirement that did not hold. Of a lock: its
-    /// name. With [`ErrorKind::Invalid`] for a value that does not decode: its key, if that is known. Otherwise `None`.
+    /// Returns the key that caused the error, if any:
+    ///
+    /// * For a transaction's [`ErrorKind::Conflict`], the key of the first requirement that was not met.
+    /// * For a lock conflict, the lock's name.
+    /// * For an [`ErrorKind::Invalid`] caused by a value that can't be decoded, the value's key if it is known.
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
@@ -184,7 +196,7 @@ impl Error {
         }
     }
 
-    /// The error for a snapshot that has ended, or whose node does not answer.
+    /// Creates the error for a snapshot that is no longer open, or whose node is unresponsive.
     pub(crate) fn of_snapshot(kind: ErrorKind, message: String) -> Self {
         Self { is_of_snapshot: true, ..Self::not_applied(kind, message) }
     }
@@ -214,27 +226,28 @@ impl Error {
         self
     }
 
-    /// Whether a snapshot has ended, or its node does not answer. No other node can help then.
-    #[doc(hidden)] // For the advice of `kv`.
+    /// Returns whether the error is due to a snapshot that is no longer open, or whose node is unresponsive. No other
+    /// node can serve the read in that case.
+    #[doc(hidden)] // Used by `kv` to choose the hint that it prints.
     #[must_use]
     pub fn is_of_snapshot(&self) -> bool {
         self.is_of_snapshot
     }
 
-    /// Its text, without the remark on the outcome.
-    #[doc(hidden)] // For the server.
+    /// Returns the error message, without the suffix that describes the outcome.
+    #[doc(hidden)] // Only for kv-server.
     pub fn message(&self) -> &str {
         &self.message
     }
 }
 
-/// The beginning of a key, as it may stand in a message.
+/// Formats a key for an error message: quoted, escaped and truncated to 64 bytes.
 pub(crate) fn shown(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(64)].escape_ascii())
 }
 
-/// The core's errors, with `NotLeader`, `StaleEpoch` and `NoQuorum` as `Unavailable`: the client handles redirects
-/// itself.
+/// Converts a kv-core error. `NotLeader`, `StaleEpoch` and `NoQuorum` all become `Unavailable`, because the client
+/// handles redirects internally.
 impl From<kv_core::error::Error> for Error {
     fn from(error: kv_core::error::Error) -> Self {
         use kv_core::error::ErrorKind as Core;
@@ -257,7 +270,7 @@ impl From<kv_core::error::Error> for Error {
             kv_core::error::Outcome::Unknown => Outcome::Unknown,
         };
 
-        // Release 0.1.0 has no kind of error for this.
+        // Release 0.1.0 has no error kind for unsupported operations, so match on its message.
         if kind == ErrorKind::Invalid && error.message().starts_with("an unknown operation") {
             let message = "a node runs an older version, which can't do this; upgrade all nodes first";
             return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);

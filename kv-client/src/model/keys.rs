@@ -1,4 +1,4 @@
-//! The keys that a scan reads or a watch follows.
+//! Key ranges for scans and watches.
 
 use std::ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 
@@ -10,7 +10,7 @@ use kv_core::{
 
 use super::error::Result;
 
-/// A range of keys in byte order. Its bounds need not be keys that exist.
+/// A range of keys in byte order. The bounds don't have to be existing keys.
 ///
 /// ```
 /// use kv_client::Keys;
@@ -28,43 +28,43 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// All keys.
+    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// The keys that begin with these bytes.
+    /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self { range: KeyRange::prefix(prefix.as_ref()) }
     }
 
-    /// A single key.
+    /// Returns the range that contains only `key`.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
         Self::between(Bound::Included(&key), Bound::Included(&key))
     }
 
-    /// The keys of a range, such as `"a".."c"`, `"a"..="c"` or `"a"..`.
+    /// Converts a Rust range, such as `"a".."c"`, `"a"..="c"` or `"a"..`, into a key range.
     pub fn range(range: impl Into<Self>) -> Self {
         range.into()
     }
 
-    /// Only those of these keys that are not below `first`. To convert a range, use [`Keys::range`].
+    /// Narrows the range to keys greater than or equal to `first`. To convert a Rust range, use [`Keys::range`].
     pub fn from(self, first: impl AsRef<[u8]>) -> Self {
         Self { range: self.range.and(Self::range(first..).range) }
     }
 
-    /// Only those of these keys that are below `end`.
+    /// Narrows the range to keys less than `end`.
     pub fn to(self, end: impl AsRef<[u8]>) -> Self {
         Self { range: self.range.and(Self::range(..end).range) }
     }
 
-    /// Whether the range has this key.
+    /// Returns whether the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         self.range.contains(key.as_ref())
     }
 
-    /// The range, if its bounds are valid.
+    /// Validates the bounds and returns the underlying `KeyRange`.
     pub(crate) fn checked(self) -> Result<KeyRange> {
         if self.range.is_single() {
             Key::new(self.range.from.clone())?;
@@ -130,12 +130,13 @@ impl From<RangeFull> for Keys {
     }
 }
 
-/// The argument of [`Client::watch`](crate::Client::watch): [`Keys`], a range, or a text, which names exactly one key.
+/// A type that [`Client::watch`](crate::Client::watch) accepts as its argument: [`Keys`], a range, or a string, which
+/// selects exactly one key.
 ///
-/// A text does not convert into [`Keys`], because `scan("user/")` would then compile and find nothing.
+/// Strings deliberately don't convert into [`Keys`], because `scan("user/")` would then compile but find nothing.
 #[diagnostic::on_unimplemented(note = "name the keys with `Keys::key(..)`, `Keys::prefix(..)` or a range")]
 pub trait KeyOrKeys {
-    /// The keys that the argument names.
+    /// Converts the argument into the key range that it selects.
     fn keys_of(argument: Self) -> Keys;
 }
 

@@ -1,4 +1,5 @@
-//! The types that all layers share: errors, arguments and results, and the operations that a backend runs. No IO.
+//! Types shared by all layers of the client: errors, arguments, results, and the operations that a backend executes.
+//! This module performs no IO.
 
 pub(crate) mod error;
 pub(crate) mod keys;

@@ -1,5 +1,5 @@
-//! Operations and answers, as the request builders exchange them with both backends: a cluster, and the store in
-//! memory.
+//! The operations and responses that the request builders exchange with a backend, which is either a cluster or the
+//! in-memory store.
 
 use std::{fmt, time::Duration};
 
@@ -19,46 +19,46 @@ use super::{
     types::{Consistency, Durability, Fate, Read, Receipt},
 };
 
-/// An operation. Its key and value are within their bounds.
+/// An operation for a backend to execute. Its key and value were already checked against the size limits.
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
     /// Reads a key.
     Get {
-        /// The key.
+        /// The key to read.
         key: Key,
-        /// The consistency of the read.
+        /// The consistency level of the read.
         consistency: Consistency,
-        /// The parts of the key to read.
+        /// Whether to read just the entry, or its TTL too.
         read: KeyRead,
     },
-    /// Reads the first keys of a range in one shard.
+    /// Reads one page of a scan: the first keys of a range within one shard.
     Page {
-        /// The range, and the size of the page.
+        /// The range to scan and the page size.
         request: Box<PageRequest>,
-        /// The consistency of the read.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Changes a key.
+    /// Writes or deletes a single key.
     Write(Write),
-    /// Runs a transaction that [`Transaction::check`] has accepted.
+    /// Runs a transaction that has passed [`Transaction::check`].
     Transact(Box<Transaction>),
     /// Waits until an async write is durable or lost.
     WaitDurable(Token),
-    /// Waits for messages of a topic.
+    /// Waits for new messages in a topic.
     AwaitMessages(Box<Wait>),
 }
 
-/// The kinds of reads of one key. All are routed, retried and made to fail alike.
+/// What a single-key read returns. All variants share the same routing, retries and failure injection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum KeyRead {
-    /// Its entry.
+    /// Reads the key's entry.
     Entry,
-    /// Its entry, and the time that it has left.
+    /// Reads the key's entry and its remaining TTL.
     Ttl,
 }
 
 impl Operation {
-    /// Its name in traces.
+    /// Returns the operation's name for tracing.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Get { read: KeyRead::Entry, .. } => "get",
@@ -77,12 +77,13 @@ impl Operation {
         }
     }
 
-    /// Its outcome, if nothing is known about its attempts.
+    /// Returns the outcome to report if the operation is cancelled and nothing is known about its attempts.
     pub(crate) fn outcome_if_cancelled(&self) -> Outcome {
         if matches!(self, Self::Write(_) | Self::Transact(_)) { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
-    /// The key by which a write or a transaction finds its shard and its session; `None` for all other operations.
+    /// Returns the key that determines the shard and session of a write or transaction, or `None` for all other
+    /// operations.
     pub(crate) fn session_key(&self) -> Option<&Key> {
         match self {
             Self::Write(write) => Some(&write.key),
@@ -92,18 +93,18 @@ impl Operation {
     }
 }
 
-/// A change of one key.
+/// A write to a single key, such as a put, delete or increment.
 #[derive(Clone)]
 pub(crate) struct Write {
-    /// The key.
+    /// The key to write.
     pub(crate) key: Key,
-    /// The change.
+    /// The change to apply to the key.
     pub(crate) action: Action,
-    /// The write is done only if this condition holds.
+    /// The condition that must hold for the write to be applied.
     pub(crate) condition: Condition,
     /// Whether to return the key's previous entry.
     pub(crate) return_previous: bool,
-    /// The durability; `None` for the cluster's default.
+    /// The requested durability, or `None` for the cluster's default.
     pub(crate) durability: Option<Durability>,
 }
 
@@ -117,33 +118,34 @@ impl fmt::Debug for Write {
     }
 }
 
-/// The answer to a successful operation.
+/// The response to a successful operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
-    /// To a `Get` of an entry.
+    /// The response to a `Get` that reads only the entry.
     Read(Read),
-    /// To a `Get` with the time to live.
+    /// The response to a `Get` that also reads the TTL, or `None` if the key is absent.
     Found(Option<Found>),
-    /// To `Page`.
+    /// One page of scan results, in response to a `Page` operation.
     Page(Page),
-    /// To `Write`, except for an increment.
+    /// The response to any `Write` other than an increment.
     Receipt(Receipt),
-    /// To an increment: the new number.
+    /// The response to an increment: the counter's new value.
     Counted(i64),
-    /// To `Transact`.
+    /// The result of a transaction, in response to `Transact`.
     Transacted(Transacted),
-    /// To `WaitDurable`.
+    /// The response to `WaitDurable`: whether the async write is durable or lost.
     Fate(Fate),
-    /// To `AwaitMessages`: whether the caller should look.
+    /// The response to `AwaitMessages`: whether the caller should poll for messages now.
     Awaited(bool),
-    /// To a subscriber's `AwaitMessages`: its next messages, without a gap.
+    /// The response to a subscriber's `AwaitMessages`: the next messages in order, with no gaps.
     Messages(Vec<Entry>),
 }
 
-/// The news of a watch that has started. It may go on after an error.
+/// The stream of updates from a running watch, each with its resume token. The stream may continue after yielding an
+/// error.
 pub(crate) type Feed = BoxStream<'static, Result<(News, watch::WatchToken)>>;
 
-/// The arguments of a watch, for both backends. The range is valid and not empty.
+/// The parameters of a watch, as passed to either backend. The range is valid and non-empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
     pub(crate) range: KeyRange,
@@ -151,7 +153,7 @@ pub(crate) struct Subscription {
     pub(crate) keys_only: bool,
 }
 
-/// A key, if it is within its bounds.
+/// Copies `key` into a `Key`, failing if its length is outside the allowed limits.
 pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
     let mut short = ShortKey { bytes: [0; _], length: key.len() };
     let Some(room) = short.bytes.get_mut(..key.len()) else { return Ok(Key::new(Bytes::copy_from_slice(key))?) };
@@ -159,7 +161,8 @@ pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
     Ok(Key::new(Bytes::from_owner(short))?)
 }
 
-/// A key that shares one allocation with its reference count. A plain copy allocates again when it is first cloned.
+/// Inline storage for a small key, so that the key and its reference count share one allocation. A plain `Bytes` copy
+/// would allocate again when it is first cloned.
 struct ShortKey {
     bytes: [u8; 64],
     length: usize,
@@ -171,13 +174,13 @@ impl AsRef<[u8]> for ShortKey {
     }
 }
 
-/// The error for an answer of the wrong kind. Neither backend gives one, unless it has a bug.
+/// Returns the error for a response of the wrong type, which indicates a bug in the backend.
 pub(crate) fn unexpected_answer(answer: &Answer) -> Error {
     Error::not_applied(ErrorKind::Internal, format!("the answer does not fit the request: {answer:?}"))
         .with_outcome(Outcome::Unknown)
 }
 
-/// A time to live, rounded up to milliseconds so that no key goes early.
+/// Converts a duration into a TTL, rounding up to whole milliseconds so that no key expires early.
 pub(crate) fn ttl_of(ttl: Duration) -> Result<Ttl> {
     Ok(Ttl::from_millis(millis_rounded_up(ttl))?)
 }

@@ -1,4 +1,4 @@
-//! A part of a scan, as applications store it and send it to workers.
+//! Partitions of a parallel scan, which applications can store and send to workers.
 
 use std::{fmt, str::FromStr};
 
@@ -7,15 +7,17 @@ use kv_core::parallel;
 
 use super::error::{Error, Result};
 
-/// One of the [partitions](crate::Client::partitions) of a range. Any client can [scan](crate::Client::scan_partition) it.
+/// One of the [partitions](crate::Client::partitions) of a key range. Any client can
+/// [scan](crate::Client::scan_partition) it.
 ///
-/// It never expires, and has the same keys after splits and moves. `to_string` gives base64url, and `parse` reads that.
-/// The text holds the bounds of the range, and grants no right.
+/// A partition never expires, and still covers the same keys after shards are split or moved. `to_string` encodes it as
+/// base64url, and `parse` decodes it. The string contains the bounds of the range, but grants no permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition(pub(crate) parallel::Partition);
 
 impl Partition {
-    /// The rest of the partition: its keys above this one. A worker stores it to go on later.
+    /// Returns the remainder of the partition: the keys greater than `key`. A worker can store it to resume the scan
+    /// later.
     #[must_use]
     pub fn after(&self, key: impl AsRef<[u8]>) -> Self {
         Self(parallel::Partition { range: self.0.range.clone().behind(key.as_ref(), false), arc: self.0.arc })
@@ -31,9 +33,9 @@ impl fmt::Display for Partition {
 impl FromStr for Partition {
     type Err = Error;
 
-    /// White space around the text is ignored, such as the end of a file's line.
+    /// Parses a partition, ignoring surrounding whitespace such as a trailing newline.
     fn from_str(text: &str) -> Result<Self> {
-        // Text that is no base64 gets the same refusal as bytes that are no partition.
+        // Invalid base64 is rejected with the same error as bytes that don't decode to a partition.
         Ok(Self(parallel::Partition::decode(&URL_SAFE_NO_PAD.decode(text.trim()).unwrap_or_default())?))
     }
 }

@@ -1,11 +1,11 @@
-//! Locks a mutex even if a thread has panicked while it held it.
+//! Mutex locking that ignores poisoning.
 //!
-//! No code of the application runs under a lock of the client, so its panics leave nothing half done. One failed task must
-//! not make every later call panic too.
+//! Application code never runs while the client holds a lock, so an application panic can't leave the protected state
+//! inconsistent. One failed task must not cause every later call to panic too.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, poisoned or not.
+/// Locks a mutex, even if it is poisoned.
 #[cfg_attr(not(any(feature = "backup", feature = "cli")), expect(unreachable_pub))]
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

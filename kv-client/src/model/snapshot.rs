@@ -1,4 +1,4 @@
-//! An open snapshot, as both backends provide it.
+//! The interface to an open snapshot, which both backends implement.
 
 use std::fmt::Debug;
 
@@ -15,16 +15,16 @@ use super::{
     types::Consistency,
 };
 
-/// The entries of one moment. Dropping it closes the snapshot.
+/// A point-in-time view of a key range. Dropping the view closes the snapshot.
 pub(crate) trait View: Debug + Send + Sync {
-    /// Runs an operation that [`check_read`] has accepted.
+    /// Executes a read against the snapshot. The operation must have passed [`check_read`].
     fn read(&self, operation: Operation, deadline: Instant) -> BoxFuture<'_, Result<Answer>>;
 
-    /// Frees the entries. Later reads fail, even if this does.
+    /// Closes the snapshot and releases its data. Later reads fail, even if this call returns an error.
     fn close(&self) -> BoxFuture<'_, Result<()>>;
 }
 
-/// Checks that a snapshot of this range can answer an operation.
+/// Checks that a snapshot of `range` can serve `operation`, which must be a linearizable read within the range.
 pub(crate) fn check_read(range: &KeyRange, operation: &Operation) -> Result<()> {
     let is_inside = match operation {
         Operation::Get { key, consistency: Consistency::Linearizable, .. } => range.contains(key.as_bytes()),
@@ -40,7 +40,7 @@ pub(crate) fn check_read(range: &KeyRange, operation: &Operation) -> Result<()> 
     if is_inside { Ok(()) } else { Err(out_of_range_error().into()) }
 }
 
-/// The error for a read of a snapshot that has ended.
+/// Returns the error for a read from a snapshot that is no longer open.
 pub(crate) fn lost(loss: Loss) -> Error {
     Error::of_snapshot(ErrorKind::HistoryLost, loss.to_string())
 }

@@ -1,4 +1,4 @@
-//! The types of arguments and results.
+//! Argument and result types of the client API.
 
 use std::{fmt, time::Duration};
 
@@ -7,12 +7,12 @@ use kv_core::scan::Found;
 
 pub use kv_core::types::{NodeId, Revision, ShardId, Token};
 
-/// The entry of a key.
+/// A key's value and revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The value.
+    /// The value stored under the key.
     pub value: Bytes,
-    /// The revision of the write: grows with every change in the key's shard.
+    /// The revision of the key's last write. Revisions increase with every change in the key's shard.
     pub revision: Revision,
 }
 
@@ -22,18 +22,18 @@ impl Entry {
     }
 }
 
-/// An entry with its key.
+/// A key together with its value, revision and TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyEntry {
-    /// The key.
+    /// The key that this entry is stored under.
     pub key: Bytes,
-    /// The value; empty if only keys were asked for.
+    /// The key's value, or empty if only keys were requested.
     pub value: Bytes,
-    /// The revision of the write.
+    /// The revision at which this value was written.
     pub revision: Revision,
-    /// The time that the key has left; zero if it is about to be deleted. `None` if it lives for ever, and in the events of
-    /// a watch.
+    /// The key's remaining time to live, or zero if it is about to be deleted. `None` if the key never expires, and
+    /// always `None` in watch events.
     pub ttl: Option<Duration>,
 }
 
@@ -45,87 +45,93 @@ impl From<Found> for KeyEntry {
     }
 }
 
-/// The result of a read, with its age.
+/// The result of a read, including how stale it may be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// The key's entry; `None` if the key is absent.
+    /// The key's entry, or `None` if the key is absent.
     pub entry: Option<Entry>,
-    /// The shard's revision at which this result holds.
+    /// The shard revision at which the key was read.
     pub revision: Revision,
-    /// The greatest possible age of the result when the node answered: zero for a linearizable read; `None` for a stale
-    /// read whose age the node could not determine. For an answer of the near-cache, it is the age when the cache answered.
+    /// An upper bound on the result's staleness at the time the node responded. It is zero for a linearizable read, and
+    /// `None` for a stale read whose age the node could not determine. For a near-cache hit, it is the age at the time
+    /// of the hit.
     pub age: Option<Duration>,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read, which determines how stale its result may be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The read sees every write that was acknowledged before it began.
+    /// The read observes every write that was acknowledged before the read started.
     #[default]
     Linearizable,
-    /// The read sees every write that was acknowledged longer ago than this. Any replica may answer.
+    /// Bounded staleness: the read observes every write that was acknowledged more than this duration ago. Any replica
+    /// may serve it.
     Bounded(Duration),
-    /// The read sees some past state. Any replica may answer.
+    /// The read observes some past state, with no bound on its staleness. Any replica may serve it.
     Stale,
 }
 
-/// When a write is acknowledged.
+/// How durable a write must be before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// After a majority of the replicas has it on disk.
+    /// The write is acknowledged once a quorum of replicas has it on disk.
     Sync,
-    /// Once the shard's leader has it in memory. If the leader crashes, the last of these writes may be lost. They may
-    /// also be lost without a crash, because a leader that is cut off from the other replicas accepts writes until it
-    /// notices. [`Client::wait_durable`](crate::Client::wait_durable) says whether a write is durable. Only for
-    /// unconditional writes that don't ask for the previous entry.
+    /// The write is acknowledged once the shard's leader has it in memory.
+    ///
+    /// If the leader crashes, the most recent async writes may be lost. They can also be lost without a crash, because
+    /// a leader that is partitioned from the other replicas keeps accepting writes until it detects the partition. Use
+    /// [`Client::wait_durable`](crate::Client::wait_durable) to find out whether a write became durable.
+    ///
+    /// Only available for unconditional writes that don't request the previous entry.
     Async,
 }
 
 /// The state of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// The write did not ask for it.
+    /// The write did not request the previous entry.
     NotAsked,
-    /// The key was absent.
+    /// The key did not exist before the write.
     Absent,
-    /// The key held this entry.
+    /// The key held this entry before the write.
     Entry(Entry),
-    /// The write asked for it, but the shard no longer remembers it: the write was sent again much later.
+    /// The write requested the previous entry, but was retried so much later that the shard no longer had the entry
+    /// cached.
     Unavailable,
 }
 
 /// The result of an acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The revision of the write; 0 if it changed nothing (the delete of an absent key); `None` for an async write,
-    /// whose entry is not committed yet.
+    /// The revision of the write, or 0 if it changed nothing (a delete of an absent key). `None` for an async write,
+    /// whose Raft entry is not committed yet.
     pub revision: Option<Revision>,
-    /// The key's state before the write, if the write asked for it.
+    /// The key's state before the write, if the write requested it.
     pub previous: Previous,
-    /// Identifies the write for [`Client::wait_durable`](crate::Client::wait_durable). It can only be `None` for a sync
-    /// write, which is durable already.
+    /// Identifies the write for [`Client::wait_durable`](crate::Client::wait_durable). Always present for an async
+    /// write. May be `None` for a sync write, which is already durable.
     pub token: Option<Token>,
     /// The durability that the acknowledgement guarantees.
     pub durability: Durability,
 }
 
-/// The fate of an async write.
+/// Whether an async write became durable or was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// A majority of the replicas has it on disk.
+    /// The write is on disk on a quorum of replicas.
     Durable,
-    /// The write is lost, and no read has returned it.
+    /// The write was lost, and no read ever returned it.
     Lost,
-    /// The write is too old: the cluster can no longer tell.
+    /// The write is too old for the cluster to determine whether it was committed.
     Unknown,
 }
 
-/// A user's token. `Debug` does not show it.
+/// A user's authentication token. It is redacted in `Debug` output.
 #[derive(Clone)]
 pub struct Secret(pub(crate) String);
 
 impl Secret {
-    /// The token itself.
+    /// Returns the token in plain text.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0

@@ -1,4 +1,4 @@
-//! Values as applications write and read them: the types that a put takes, and entries as text and numbers.
+//! Value conversions: the types that a put accepts, and methods that read an entry as text or as a number.
 
 use bytes::Bytes;
 use kv_core::command::counter;
@@ -8,9 +8,9 @@ use super::{
     types::{Entry, KeyEntry},
 };
 
-/// A value that the client takes without a copy: a `String`, a `Vec<u8>`, a `&'static str`, and all else that converts into
-/// [`Bytes`]. For any other type, the compiler's message says what to write.
-// Coherence forbids an implementation for `&String` or `i64` beside the blanket one, on which generic callers rely.
+/// A value that the client can take without copying: a `String`, `Vec<u8>`, `&'static str`, or anything else that
+/// converts into [`Bytes`]. For other types, the compiler error suggests a conversion.
+// Coherence rules don't allow an impl for `&String` or `i64` alongside the blanket impl, which generic callers rely on.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a value that kv can take",
     label = "expected `String`, `Vec<u8>`, `Bytes` or `&'static str`",
@@ -24,36 +24,36 @@ pub trait IntoValue: Into<Bytes> {}
 impl<T: Into<Bytes>> IntoValue for T {}
 
 impl Entry {
-    /// The value as text.
+    /// Returns the value as a string slice.
     ///
     /// # Errors
-    /// `Invalid` if it is no UTF-8.
+    /// Returns `Invalid` if the value is not valid UTF-8.
     pub fn text(&self) -> Result<&str> {
         text(None, &self.value)
     }
 
-    /// The value as the number of a [counter](crate::Client::increment).
+    /// Parses the value as a [counter](crate::Client::increment).
     ///
     /// # Errors
-    /// `Invalid` unless it is the shortest decimal text of an `i64`.
+    /// Returns `Invalid` unless the value is the canonical (shortest) decimal representation of an `i64`.
     pub fn number(&self) -> Result<i64> {
         number(None, &self.value)
     }
 }
 
 impl KeyEntry {
-    /// The value as text.
+    /// Returns the value as a string slice.
     ///
     /// # Errors
-    /// As [`Entry::text`], with the key.
+    /// Fails like [`Entry::text`], but the error also includes the key.
     pub fn text(&self) -> Result<&str> {
         text(Some(&self.key), &self.value)
     }
 
-    /// The value as the number of a [counter](crate::Client::increment).
+    /// Parses the value as a [counter](crate::Client::increment).
     ///
     /// # Errors
-    /// As [`Entry::number`], with the key.
+    /// Fails like [`Entry::number`], but the error also includes the key.
     pub fn number(&self) -> Result<i64> {
         number(Some(&self.key), &self.value)
     }
@@ -68,7 +68,7 @@ fn number(key: Option<&[u8]>, value: &[u8]) -> Result<i64> {
         .map_err(|_| invalid_value(key, "is no whole number of 64 bits, written as in 17 or -5"))
 }
 
-/// The error for a value of the wrong form. `cause` continues the sentence "the value ...".
+/// Returns the error for a value in the wrong format. `cause` completes the sentence "the value ...".
 pub(crate) fn invalid_value(key: Option<&[u8]>, cause: &str) -> Error {
     match key {
         Some(key) => {

@@ -1,4 +1,4 @@
-//! The place of a watch, as applications store it.
+//! Watch tokens, which applications store in order to resume a watch.
 
 use std::{fmt, str::FromStr};
 
@@ -8,24 +8,24 @@ use kv_core::watch;
 
 use super::error::{Error, Result};
 
-/// The place of a watch. A watch of the same keys that begins [after](crate::Watch::after) it gets exactly the events that
-/// followed, in any process and at any node.
+/// A position in a watch's event stream. A watch on the same keys that starts [after](crate::Watch::after) this token
+/// receives exactly the events that follow it, from any process and through any node.
 ///
-/// Its text is base64url without padding. It has about 16 bytes for each shard that the keys lie in.
+/// The string form is unpadded base64url. A token takes about 16 bytes for each shard that the watched keys span.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct WatchToken(Bytes);
 
 impl WatchToken {
-    /// Its bytes, as the gRPC call `Watch` has them.
+    /// Returns the token's binary form, as used by the `Watch` gRPC call.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The token with these bytes.
+    /// Parses a token from its binary form.
     ///
     /// # Errors
-    /// `Invalid` if they are no token, or are cut short or changed.
+    /// Returns `Invalid` if the bytes are not a token, or were truncated or modified.
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self> {
         let token = Self(Bytes::copy_from_slice(bytes.as_ref()));
         token.decode().map(|_| token)
@@ -55,9 +55,9 @@ impl fmt::Debug for WatchToken {
 impl FromStr for WatchToken {
     type Err = Error;
 
-    /// White space around the token is ignored, such as the end of a file's line.
+    /// Parses a watch token, ignoring surrounding whitespace such as a trailing newline.
     fn from_str(text: &str) -> Result<Self> {
-        // Text that is no base64 gets the same refusal as bytes that are no token.
+        // Invalid base64 is rejected with the same error as bytes that don't decode to a token.
         Self::from_bytes(URL_SAFE_NO_PAD.decode(text.trim()).unwrap_or_default())
     }
 }

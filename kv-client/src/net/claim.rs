@@ -1,13 +1,14 @@
-//! A holder's knowledge of its lock: until when it is certain, and whether its token still stands for it.
+//! The holder's view of a lock: how long it is guaranteed to be held, and whether its fencing token still identifies
+//! this holder.
 //!
-//! The store compares only revisions, and a cluster that starts from copies of its directories gives them again. Another
-//! holder may then have the same token. No stream outlives a restore, so an operation that relies on the token is sent
-//! only on a stream that was open when the token was last [checked](Claim::check).
+//! The store only compares revisions, and a cluster that is restored from copies of its data directories reissues
+//! revisions. Another holder could then get the same token. No stream survives a restore, so an operation that depends
+//! on the token is only sent on a stream that was already open when the token was last [checked](Claim::check).
 //!
-//! Invariant: the holder counts the time to live from when it sent a write, and the store from when it took it. So the
-//! holder knows of the loss before the store gives the lock to another.
+//! Invariant: the holder measures the TTL from when it sent a write, and the store from when it received the write. The
+//! holder therefore considers the lock lost before the store grants it to anyone else.
 //!
-//! Invariant: a lock that was lost stays lost, even if a late renewal succeeds.
+//! Invariant: a lost lock stays lost, even if a late renewal succeeds.
 
 use std::{
     fmt,
@@ -29,11 +30,13 @@ use crate::model::{
     types::{Read, Revision},
 };
 
-/// Timers stand still during a suspend, so a wait looks at the clocks this often.
+/// Maximum time to sleep before rechecking the clocks. Polling is needed because timers don't advance while the machine
+/// is suspended.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// A moment by two clocks. The steady one does not count the time for which the machine slept or was moved, and the wall
-/// clock may be set back. A wall clock that is set forward looks like a suspend.
+/// A point in time, recorded on both the monotonic clock and the wall clock. Neither is enough alone: the monotonic
+/// clock doesn't advance while the machine is suspended or migrated, and the wall clock can be set back. A forward jump
+/// of the wall clock is treated like a suspend.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     steady: Instant,
@@ -49,7 +52,7 @@ impl Moment {
         self.steady.elapsed().max(self.wall.elapsed().unwrap_or_default())
     }
 
-    /// Waits until this much time has elapsed.
+    /// Sleeps until `time` has elapsed since this moment on either clock.
     pub(crate) async fn until(self, time: Duration) {
         while let Some(left) = time.checked_sub(self.elapsed()).filter(|left| !left.is_zero()) {
             sleep(left.min(POLL_INTERVAL_MAX)).await;
@@ -57,15 +60,15 @@ impl Moment {
     }
 }
 
-/// A lock as its holder took it.
+/// The client-side state of an acquired lock.
 pub(crate) struct Claim {
     pub(crate) name: Bytes,
     pub(crate) token: Revision,
     pub(crate) ttl: Duration,
     value: Bytes,
-    /// When the last write left that set the time to live; `None` once the lock is lost or released.
+    /// When the last successful write that set the TTL was sent, or `None` once the lock is lost or released.
     renewed: watch::Sender<Option<Moment>>,
-    /// The newest stream on which the token is known to stand for no other holder; `None` once it may.
+    /// The newest stream on which the fencing token is known not to belong to another holder, or `None` once it might.
     checked: Mutex<Option<StreamOrdinal>>,
 }
 
@@ -79,12 +82,14 @@ impl fmt::Debug for Claim {
     }
 }
 
-// No code of a caller runs while a claim changes. With tokio's feature `parking_lot` the sender would hide that.
+// No caller code runs while a claim is being modified, so it is unwind safe. With tokio's `parking_lot` feature, the
+// watch sender would prevent these traits from being derived automatically.
 impl UnwindSafe for Claim {}
 impl RefUnwindSafe for Claim {}
 
 impl Claim {
-    /// A lock whose time to live was set by a write that left at `sent`, and whose token has just come.
+    /// Creates the claim for a lock whose fencing token was just received. `sent` is when the write that set the TTL
+    /// was sent.
     pub(crate) fn new(name: Bytes, value: Bytes, ttl: Duration, token: Revision, sent: Moment) -> Self {
         Self {
             name,
@@ -96,10 +101,11 @@ impl Claim {
         }
     }
 
-    /// The time for which the lock is still certain. A hundredth is left for clocks that run at different rates.
+    /// Returns how much longer the lock is guaranteed to be held, or `None` if it is lost or released. 1% of the TTL is
+    /// reserved as a margin for clock drift.
     pub(crate) fn time_left(&self) -> Option<Duration> {
         let mut left = None;
-        // The clocks are read while the value is locked, so no renewal comes between.
+        // Read the clocks while the value is locked, so that a renewal can't interleave.
         self.renewed.send_if_modified(|renewed| {
             left = renewed.and_then(|sent| (self.ttl - self.ttl / 100).checked_sub(sent.elapsed()));
             left.is_none() && renewed.take().is_some()
@@ -107,9 +113,9 @@ impl Claim {
         left
     }
 
-    /// Notes the success of a renewal that left at `sent`.
+    /// Records that a renewal sent at `sent` succeeded.
     pub(crate) fn renew(&self, sent: Moment) {
-        // The time may have run out before this answer came. Then the lock stays lost.
+        // The TTL may have expired before this response arrived, in which case the lock stays lost.
         if self.time_left().is_some() {
             self.renewed.send_modify(|renewed| *renewed = renewed.map(|_| sent));
         }
@@ -127,10 +133,10 @@ impl Claim {
         }
     }
 
-    /// The newest stream on which the token may be sent without another check.
+    /// Returns the newest stream on which the fencing token may be sent without revalidating it.
     ///
     /// # Errors
-    /// `Conflict` if a restore has taken the lock.
+    /// Returns `Conflict` if a restore invalidated the lock.
     pub(crate) fn streams_max(&self) -> Result<StreamOrdinal> {
         lock(&self.checked).ok_or_else(|| {
             let message =
@@ -139,13 +145,14 @@ impl Claim {
         })
     }
 
-    /// Takes a linearizable read of the key, which began when `newest` was the newest stream.
+    /// Revalidates the fencing token against a linearizable read of the lock's key, and marks the lock as lost if the
+    /// read reveals a restore. `newest` is the newest stream at the time the read started.
     ///
-    /// A lock that has merely expired or been deleted passes. The store refuses its token by itself, and can still tell the
-    /// outcome of a write that is sent again.
+    /// A lock that merely expired or was deleted passes the check. The store rejects its token anyway, and can still
+    /// report the outcome of a retried write.
     pub(crate) fn check(&self, read: &Read, newest: StreamOrdinal) {
-        // Two things show a restore: the token's revision holds another value, or the shard has not reached that
-        // revision.
+        // There are two signs of a restore: the key has a different value at the token's revision, or the shard hasn't
+        // reached that revision.
         let is_anothers =
             read.entry.as_ref().is_some_and(|held| held.revision == self.token && held.value != self.value);
         let mut checked = lock(&self.checked);

@@ -1,7 +1,8 @@
-//! The client's connection to a cluster: its links, its sessions, and its knowledge of the cluster.
+//! The client's connection to a cluster: its links to nodes, its sessions, and its routing state.
 //!
-//! Links and background tasks live in one Tokio runtime, at first the one that has connected. If that runtime ends or
-//! stops running, they move to the runtime of a caller. The map and the sessions stay, so writes under way can be retried.
+//! Links and background tasks run on a single Tokio runtime, initially the one on which the client connected. If that
+//! runtime shuts down or stalls, they migrate to a caller's runtime. The shard map and the sessions are preserved, so
+//! in-flight writes can be retried.
 
 use std::{
     collections::BTreeMap,
@@ -25,52 +26,58 @@ use super::{
 };
 use crate::model::{error::Result, poison::lock};
 
-/// Most links for waits to one node. Their 64,000 waits stay below the limit of one shard. The next wait fails as
-/// overloaded.
+/// Maximum number of long-poll links to one node. Together they carry 64,000 long polls, which stays below the
+/// per-shard limit. Any further long poll fails with `Overloaded`.
 const WAIT_LINKS_MAX: u8 = 64;
-/// Of 1,024 places on a link, waits take this many. The rest is for threads that choose the link at the same moment.
+/// Number of long polls allowed per 1,024 slots on a link. The remaining slots are headroom for threads that choose the
+/// same link concurrently.
 const WAITS_PER_1024: usize = 1_000;
-/// The interval at which idle links for waits are closed.
+/// Interval at which idle long-poll links are closed.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// A runtime that starts no task within this time is left.
+/// If the client's runtime doesn't start a task within this time, it is considered stalled and the client migrates to
+/// another runtime.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A cluster, as its client sees it.
+/// The client's connection to a cluster, including its routing state, sessions and links to nodes.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) routing: Arc<Routing>,
     pub(crate) sessions: Sessions,
     pub(crate) dialer: Arc<Dialer>,
-    /// The addresses that the application gave.
+    /// The seed addresses supplied by the application.
     endpoints: Vec<String>,
     runtime_state: Arc<Mutex<RuntimeState>>,
 }
 
-/// All that is bound to one runtime.
+/// The part of the client's state that is tied to one Tokio runtime.
 #[derive(Debug)]
 struct RuntimeState {
     runtime: Handle,
-    /// Each link with the version of the addresses at which its own address was last checked.
+    /// The links by node and lane. Each is stored with the version of the address table against which its address was
+    /// last checked.
     links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
-    /// The task that keeps the map and the links up to date. It ends only with its runtime. `None` once the client is closed.
+    /// The task that keeps the shard map and the links up to date, or `None` once the client is closed. The task never
+    /// exits on its own, so if it finished, its runtime has shut down.
     maintenance_task: Option<AbortHandle>,
-    /// The last check of whether the runtime runs.
+    /// When the runtime was last checked for a stall.
     checked_at: Option<Instant>,
 }
 
-/// The use of a link. Waits for messages have their own, since they would take all places of a stream for seconds.
+/// The kind of traffic that a link carries. Long polls for topic messages use separate links, because they could occupy
+/// all of a stream's slots for seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     Calls,
-    /// The links for waits share one connection, because a user may be limited to two for each node.
+    /// A numbered link for long polls. All such links to a node share one connection, because a user may be limited to
+    /// two connections per node.
     Waits(u8),
 }
 
 impl Cluster {
-    /// Finds the cluster.
+    /// Discovers the cluster through the configured endpoints and starts the background maintenance task.
     ///
     /// # Errors
-    /// Those of [`discover`].
+    /// Fails if the certificates or the token are unusable, or if [`discover`] fails.
     pub(crate) async fn connect(settings: &Settings, deadline: Instant) -> Result<Self> {
         let dialer = Dialer::new(settings)?;
         let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
@@ -100,18 +107,18 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The runtime for the client's background tasks.
+    /// Returns the runtime on which the client's background tasks run.
     pub(crate) fn runtime(&self) -> Handle {
         self.runtime_state().runtime.clone()
     }
 
-    /// Moves to the caller's runtime, if the client's own has ended.
+    /// Migrates the client to the caller's runtime if its current runtime has shut down.
     pub(crate) fn migrate_if_runtime_ended(&self) {
         drop(self.runtime_state());
     }
 
-    /// Checks in the background whether the client's runtime runs, and leaves it otherwise. One with a single thread
-    /// runs only while somebody blocks on it.
+    /// Checks in the background whether the client's runtime is still making progress, and migrates to the caller's
+    /// runtime if it isn't. A single-threaded runtime only runs while some thread blocks on it.
     pub(crate) fn check_runtime(self: &Arc<Self>) {
         let Ok(here) = Handle::try_current() else { return };
         let mut runtime_state = lock(&self.runtime_state);
@@ -134,7 +141,7 @@ impl Cluster {
         });
     }
 
-    /// Locks the home, after a move to the caller's runtime if the last one has ended.
+    /// Locks the runtime state, first migrating to the caller's runtime if the previous one has shut down.
     fn runtime_state(&self) -> MutexGuard<'_, RuntimeState> {
         let runtime_state = lock(&self.runtime_state);
         if !runtime_state.maintenance_task.as_ref().is_some_and(AbortHandle::is_finished) {
@@ -152,7 +159,7 @@ impl Cluster {
         self.routing.streams.abandon();
         let links = std::mem::take(&mut runtime_state.links);
 
-        // The calls that fail by this need the lock.
+        // Closing the links fails their calls, and handling those failures needs this lock.
         drop(runtime_state);
         links.values().for_each(|(_, link)| link.close());
     }
@@ -163,8 +170,8 @@ impl Cluster {
         tokio::spawn(join3(refresh, forget, close_idle_links(self.runtime_state.clone()))).abort_handle()
     }
 
-    /// Records that a node could not be reached at this address, so that another known address is tried next. Returns
-    /// the reason, with advice if the address is one that only the node itself has named.
+    /// Records that `node` was unreachable at `address`, so that another known address is tried next. Returns `reason`,
+    /// with a configuration hint appended if the address was only advertised by the node and has never worked.
     pub(crate) fn record_unreachable(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
         self.routing.node_failed_at(node, address);
         if self.endpoints.iter().any(|given| given == address) || self.routing.has_answered_at(node, address) {
@@ -176,17 +183,17 @@ impl Cluster {
         .into()
     }
 
-    /// The link to a node, made when it is first used. A node that has moved gets a new one. `None` if the node's
-    /// address is not known.
+    /// Returns the link to a node, creating it on first use or when the node's address changed. Returns `None` if the
+    /// node's address is unknown.
     pub(crate) fn link(&self, node: NodeId, lane: Lane) -> Option<Arc<Link>> {
-        // The version is read before the address: if the address changes in between, the next call checks it again.
+        // Read the version before the address. If the address changes in between, the next call rechecks it.
         let version = self.routing.addresses_version();
         let RuntimeState { runtime, links, .. } = &mut *self.runtime_state();
         if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
 
-        // The version changes with the address of any node. This link stays if its own is the same.
+        // The version changes whenever any node's address does. Keep this link if its own address is unchanged.
         let address = self.routing.address(node)?;
         if let Some((checked_at, link)) = links.get_mut(&(node, lane)).filter(|(_, link)| link.address() == address) {
             *checked_at = version;
@@ -209,9 +216,10 @@ impl Cluster {
         Some(link)
     }
 
-    /// The first lane on which a wait would not queue behind others. `None` if all are full.
+    /// Returns the first lane to `node` on which a long poll wouldn't have to queue, or `None` if all lanes are full.
     ///
-    /// Waits are renewed every few seconds, so they gather on the first lanes, and the last ones fall idle.
+    /// Long polls are reissued every few seconds, so they concentrate on the first lanes and the last lanes become
+    /// idle.
     pub(crate) fn lane_for_wait(&self, node: NodeId) -> Option<Lane> {
         let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
         let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);
@@ -230,7 +238,8 @@ impl Cluster {
     }
 }
 
-/// Closes the links for waits that no caller holds, except the first of each node. Runs until it is aborted.
+/// Periodically closes long-poll links that no caller is using, except for the first such link to each node. Runs until
+/// aborted.
 async fn close_idle_links(runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
         sleep(IDLE_CHECK_INTERVAL).await;
@@ -240,11 +249,11 @@ async fn close_idle_links(runtime_state: Arc<Mutex<RuntimeState>>) {
     }
 }
 
-/// Whenever a map was taken, closes the links to nodes that are no members any more, and forgets their addresses. A link
-/// with calls under way is closed once the last one has ended. Runs until it is aborted.
+/// After each shard map update, closes the links to nodes that left the cluster and removes their addresses. A link
+/// with calls in flight is closed when the last of them finishes. Runs until aborted.
 async fn forget_former_nodes(routing: Arc<Routing>, runtime_state: Arc<Mutex<RuntimeState>>) {
     loop {
-        // From now on a change wakes this task, even while it reads the map.
+        // Subscribe first, so that a change made while this task reads the map still wakes it.
         let changed = routing.map_changed.notified();
         let members = routing.members();
         lock(&runtime_state).links.retain(|(node, _), _| members.contains(node));

@@ -1,7 +1,7 @@
-//! Converts between the protocol's messages and the client's own types. [`kv_proto::convert`] does the parts that the server
-//! needs too.
+//! Conversions between protocol messages and the client's own types. Those that the server also needs are in
+//! [`kv_proto::convert`].
 //!
-//! The messages of a node are not trusted: one that lacks a part becomes an error, never a panic.
+//! Messages from nodes are untrusted: a missing field results in an error, never a panic.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use crate::model::{
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
 };
 
-/// The message for an operation. A write carries its stamp.
+/// Converts an operation into its wire message. `stamp` is attached to writes and transactions.
 pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) -> v1::op::Operation {
     match operation {
         Operation::Get { key, consistency, read } => {
@@ -53,7 +53,7 @@ pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) 
     }
 }
 
-/// The fields `consistency` and `age_ms_max` of a read.
+/// Returns the `consistency` and `age_ms_max` fields of a read request.
 fn consistency_to_wire(consistency: Consistency) -> (i32, u64) {
     match consistency {
         Consistency::Linearizable => (v1::Consistency::Linearizable.into(), 0),
@@ -113,7 +113,7 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
     }
 }
 
-/// An estimate of an operation's bytes in a message, never too low.
+/// Returns an upper-bound estimate of an operation's encoded size, in bytes.
 pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
     use v1::op::Operation;
     let range =
@@ -145,7 +145,8 @@ pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
     }
 }
 
-/// The length of its longest list. A node bounds the items in a message, so each must count for some bytes.
+/// Returns the length of the longest list in the request. Nodes limit the number of items per message, so each item has
+/// to add some bytes to the size estimate.
 fn items_in(request: &v1::ExecuteRequest) -> usize {
     use v1::topic_command::Action;
     let messages = match request.topic.as_ref().and_then(|command| command.action.as_ref()) {
@@ -161,14 +162,15 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
     keys.fold(messages.max(request.increments.len()), usize::max)
 }
 
-/// Converts a node's answer to the operation `asked`.
+/// Converts a node's response to the operation `asked` into an `Answer`.
 ///
 /// # Errors
-/// The node's own error; `Internal` with an unknown outcome if the answer does not fit the operation.
+/// Returns the node's error, or `Internal` with an unknown outcome if the response doesn't match the operation.
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     let answer = match (result.ok_or_else(mismatch)?, asked) {
-        // The client has checked keys and times itself.
+        // The client already validated keys and TTLs, so a complaint about them means that the node runs an older
+        // version.
         (Wire::Error(detail), _) => return Err(explain_older_refusal(error_from_wire(detail))),
         (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
             entry: response.entry.map(entry),
@@ -198,7 +200,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             v1::Fate::Unknown | v1::Fate::Unspecified => Fate::Unknown,
         })),
 
-        // No wildcard, so that a new kind of result does not compile before it has its arm.
+        // No wildcard, so that adding a result variant is a compile error until it is handled here.
         (
             Wire::Get(_)
             | Wire::GetTtl(_)
@@ -218,18 +220,19 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
     answer.ok_or_else(mismatch)
 }
 
-/// The news of a watch, with the token behind it.
+/// Converts a watch response into its update and the token for resuming after that update.
 ///
 /// # Errors
-/// The reason for which the node has ended the watch; `Internal` if any part of the response can't be read.
+/// Returns the error with which the node terminated the watch, or `Internal` if any part of the response can't be
+/// decoded.
 pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), CoreError> {
     news_from_wire(response).unwrap_or_else(|| Err(mismatch().with_outcome(Outcome::NotApplied)))
 }
 
-/// The changes in a shard's answer; `None` if the replica lacks them.
+/// Extracts the changes from a shard's response. Returns `None` if the replica no longer has the requested history.
 ///
 /// # Errors
-/// As [`answer`].
+/// Fails like [`answer`].
 pub(crate) fn changes(
     asked: &ChangesRequest,
     result: Option<v1::result::Result>,
@@ -242,7 +245,8 @@ pub(crate) fn changes(
         _ => return Err(mismatch()),
     };
 
-    // Only a request with a revision can find the history lacking, and no answer may go back behind that revision.
+    // History can only be missing if the request specified a revision, and a response must never be older than that
+    // revision.
     match changes {
         None if asked.after.is_some() => Ok(None),
         Some(changes) if asked.arc.begins_with(changes.arc) && Some(changes.revision) >= asked.after => {
@@ -252,10 +256,10 @@ pub(crate) fn changes(
     }
 }
 
-/// The number of an opened session.
+/// Extracts the session id from the response to an `OpenSession` request.
 ///
 /// # Errors
-/// As [`answer`].
+/// Fails like [`answer`].
 pub(crate) fn session(result: Option<v1::result::Result>) -> Result<u64, CoreError> {
     match result {
         Some(v1::result::Result::OpenSession(response)) => Ok(response.session),
@@ -264,10 +268,10 @@ pub(crate) fn session(result: Option<v1::result::Result>) -> Result<u64, CoreErr
     }
 }
 
-/// The state of a snapshot.
+/// Extracts the snapshot's state from the response to a snapshot request.
 ///
 /// # Errors
-/// As [`answer`].
+/// Fails like [`answer`].
 pub(crate) fn snapshot(result: Option<v1::result::Result>) -> Result<SnapshotAnswer, CoreError> {
     match result {
         Some(v1::result::Result::Snapshot(result)) => snapshot_answer_from_wire(result),
@@ -276,7 +280,7 @@ pub(crate) fn snapshot(result: Option<v1::result::Result>) -> Result<SnapshotAns
     }
 }
 
-/// The error for an answer that does not fit the operation.
+/// Returns the error for a response that doesn't match its request.
 pub(crate) fn mismatch() -> CoreError {
     CoreError::unknown(
         CoreKind::Internal,
@@ -304,12 +308,13 @@ fn receipt(response: v1::WriteResponse) -> Receipt {
     Receipt { revision: response.revision.map(Revision), previous, token, durability }
 }
 
-/// Whether the node refused a call because of the caller.
+/// Returns whether the status is an authentication or authorization failure.
 pub(crate) fn is_denial(status: &tonic::Status) -> bool {
     matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
 }
 
-/// The error of a failed unary call: from its detail if there is one, otherwise from the gRPC code and message.
+/// Converts the status of a failed unary call into an error. Uses kv's error detail if present, and otherwise the gRPC
+/// code and message.
 pub(crate) fn status(status: &tonic::Status) -> CoreError {
     if let Some(detail) = kv_proto::status::from_details(status.details()) {
         return error_from_wire(detail);
@@ -324,7 +329,7 @@ pub(crate) fn status(status: &tonic::Status) -> CoreError {
     CoreError::unknown(kind, status.message().to_owned())
 }
 
-/// The cluster's id; `None` if it does not have 16 bytes.
+/// Decodes a cluster id. Returns `None` unless `bytes` is exactly 16 bytes long.
 pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
     id_from_wire(bytes, "the id of a cluster").ok().map(ClusterId)
 }

@@ -1,8 +1,8 @@
-//! Forwards calls between servers. Applications do not need this module; they use [`Client`](crate::Client).
+//! Forwards calls between servers. Applications don't need this module and should use [`Client`](crate::Client).
 //!
-//! A server that gets a call for a shard which another node leads hands the call on to that node. The calls of many
-//! callers share one batch stream to the node, as in the client itself, and with it messages, wake-ups and system
-//! calls. The server decides which node to ask and whether to ask again: this module never repeats or redirects a call.
+//! When a server receives a call for a shard that another node leads, it forwards the call to that node. As in the
+//! client, concurrent calls share one batch stream per node, which amortizes messages, wake-ups and system calls. The
+//! server decides which node to call and whether to retry: this module never retries or redirects a call.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,8 @@ use super::{
 };
 use crate::model::poison::lock;
 
-/// The streams to other nodes: one for each node that was named in a call, opened when there is something to send.
+/// Forwards calls to other nodes. It keeps one batch stream per target node, which is opened when there is something to
+/// send.
 pub struct Forwarder {
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     dialer: AssertUnwindSafe<Arc<dyn Dial>>,
@@ -53,21 +54,22 @@ impl fmt::Debug for Forwarder {
 }
 
 impl Forwarder {
-    /// A forwarder whose connections the server opens itself.
+    /// Creates a forwarder that opens its connections through the server's own dialer.
     #[doc(hidden)]
     #[must_use]
     pub fn with_dialer(dialer: Arc<dyn Dial>) -> Self {
         Self { links: Mutex::default(), dialer: AssertUnwindSafe(dialer) }
     }
 
-    /// Sends an operation to the node at this address, which must belong to the cluster, and waits at most `timeout`
-    /// for the answer.
+    /// Sends an operation to the node at `address`, which must belong to `cluster`, and waits up to `timeout` for the
+    /// response.
     ///
-    /// Must be called within a Tokio runtime. Dropping the future withdraws the operation if it has not been sent yet.
+    /// Must be called within a Tokio runtime. Dropping the future cancels the operation if it has not been sent yet.
     ///
     /// # Errors
-    /// The node's own error; `NoQuorum` if the node can't be reached; `Timeout`; `Overloaded` if too many operations
-    /// wait for the node. The outcome is `Unknown` if the operation may have reached the node.
+    /// Returns the node's own error, `NoQuorum` if the node is unreachable, `Timeout` if it doesn't respond in time, or
+    /// `Overloaded` if too many operations are queued for it. The outcome is `Unknown` if the operation may have
+    /// reached the node.
     pub async fn call(
         &self,
         cluster: ClusterId,
@@ -79,8 +81,8 @@ impl Forwarder {
         self.call_for(UserId::NOBODY, cluster, (node, address), (shard, epoch), operation, (timeout, false)).await
     }
 
-    /// The same, for a user. With `ends_at_silence` the call also times out when the node has sent nothing at all for
-    /// half a second.
+    /// Forwards an operation like [`call`](Self::call), on behalf of `user`. If `ends_at_silence` is set, the call also
+    /// times out when the node sends nothing at all for half a second.
     #[doc(hidden)]
     pub async fn call_for(
         &self,
@@ -104,8 +106,8 @@ impl Forwarder {
         }
     }
 
-    /// Closes the streams to nodes of which this says false. A stream with calls under way is closed once the last one
-    /// has ended. A server calls this when nodes have left its cluster.
+    /// Closes the streams to all nodes for which `is_member` returns false. A stream with calls in flight is closed
+    /// when the last of them finishes. Servers call this when nodes leave the cluster.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
         let mut links = lock(&self.links);
         links.retain(|node, _| is_member(*node));
@@ -126,17 +128,19 @@ impl Forwarder {
     }
 }
 
-/// The keepalive of connections to other nodes. It is as quick as that of the peer connections, so that after a
-/// partition no call is forwarded over a dead connection when the nodes have already found each other again.
+/// Keepalive settings for forwarding connections. They match those of the peer connections, so that once the nodes
+/// reconnect after a network partition, calls aren't still being forwarded over a dead connection.
 const KEEPALIVE: Keepalive = Keepalive { interval: PEER_KEEPALIVE_INTERVAL, timeout: PEER_KEEPALIVE_WAIT };
 
-/// The host of links between nodes. A node takes its map from its peers, not from these links.
+/// The `Host` for links between nodes. It ignores shard maps, because a node gets its map from its peers rather than
+/// over these links.
 struct Member(ClusterId);
 
 impl Host for Member {
     fn known(&self) -> (ClusterId, u64) {
-        // Claims a version that no map has, so that the other node sends none. Invariant: a request is counted once in
-        // a cluster, at the node that its client asked. The other node recognizes forwarded requests by this version.
+        // Claim a version that no shard map has, so that the other node never sends its map. Invariant: each request is
+        // counted once per cluster, on the node that the client contacted. The other node recognizes forwarded requests
+        // by this version.
         (self.0, u64::MAX)
     }
 

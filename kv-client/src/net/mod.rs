@@ -1,12 +1,13 @@
-//! Runs operations on a cluster: finds it, connects to its nodes, and retries until there is an answer.
+//! The network backend: discovers a cluster, connects to its nodes, and retries operations until they get a response.
 //!
-//! From the bottom: [`transport`] and [`dial`] open connections, a [`link`] batches the operations for one node,
-//! [`topology`] keeps the shard map fresh, and [`sessions`] number the writes. [`cluster`] holds all of these. On top of
-//! it, [`call`] runs one operation with its retries, [`watch`] follows one watch, and [`snapshot`] keeps one snapshot.
-//! Servers use the links through [`forward`].
+//! From the bottom up: [`transport`] and [`dial`] open connections, a [`link`] batches the operations for one node,
+//! [`topology`] keeps the shard map up to date, and [`sessions`] assign sequence numbers to writes. [`cluster`] owns
+//! all of these. On top of it, [`call`] runs one operation with its retries, [`watch`] runs one watch, and [`snapshot`]
+//! keeps one snapshot open. Servers use the links through [`forward`].
 //!
-//! A call leaves a node that has sent nothing for half a second. It waits longer for a node that still answers other
-//! calls, so overload causes no retries. A write without a session keeps waiting.
+//! A call fails over from a node that has sent nothing for half a second. It waits longer for a node that is still
+//! responding to other calls, so that overload doesn't trigger retries. A write without a session keeps waiting in
+//! either case.
 
 pub(crate) mod call;
 pub(crate) mod claim;

@@ -1,7 +1,8 @@
-//! A future that goes on while its owner does not poll it, and ends as soon as its owner drops it.
+//! A future that makes progress even when its owner doesn't poll it, and is cancelled synchronously when its owner
+//! drops it.
 //!
-//! An aborted task is not enough, since it lives until its runtime next turns to it. A dropped write could then still be
-//! sent, behind the owner's next write.
+//! Aborting a task is not enough, because the task stays alive until its runtime next schedules it. A dropped write
+//! could then still be sent, after the owner's next write.
 
 use std::{
     future::poll_fn,
@@ -19,7 +20,7 @@ use crate::model::{
     poison::lock,
 };
 
-/// A future that a task polls.
+/// A handle to a future that runs in its own task. Dropping the handle drops the future immediately.
 pub(crate) struct SpawnedFuture<T> {
     future: Weak<Mutex<Option<BoxFuture<'static, Result<T>>>>>,
     task: JoinHandle<Result<T>>,
@@ -27,7 +28,8 @@ pub(crate) struct SpawnedFuture<T> {
 }
 
 impl<T: Send + 'static> SpawnedFuture<T> {
-    /// Starts the future. If the runtime ends first, the error has this outcome.
+    /// Spawns `future` on `runtime`. If the runtime shuts down before the future completes, the result is an error with
+    /// `outcome_if_cancelled` as its outcome.
     pub(crate) fn spawn(
         runtime: &Handle,
         outcome_if_cancelled: Outcome,
@@ -63,7 +65,7 @@ impl<T> Drop for SpawnedFuture<T> {
     }
 }
 
-/// The error of a call whose task was cut off.
+/// Returns the error for a call whose task was cancelled because its runtime shut down.
 pub(crate) fn runtime_ended() -> Error {
     Error::not_applied(ErrorKind::Unavailable, "the Tokio runtime in which the call began has ended")
 }

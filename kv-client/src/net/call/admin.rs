@@ -1,6 +1,6 @@
-//! Admin operations: single calls to the node that leads a shard, with the same retries as operations on keys.
+//! Sends admin operations as unary calls to a shard's leader, with the same retry logic as key operations.
 //!
-//! Each call has a connection of its own, because these operations are rare.
+//! These operations are rare, so each call opens its own connection.
 
 use std::sync::Arc;
 
@@ -22,23 +22,24 @@ use crate::{
     net::{cluster::Cluster, convert, dial::dialer::Dialer},
 };
 
-/// An admin operation. It does no harm if it is carried out twice.
+/// A request to change the cluster's configuration. All admin operations are safe to execute twice.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
-    /// Changes the standing of a node.
+    /// Changes a node's member state.
     SetMemberState { node: NodeId, standing: Standing },
-    /// Plans the replicas of a shard, on the basis of its row of this epoch. The preferred leader is the first.
+    /// Sets the planned replicas of a shard, based on its shard map row at `epoch`. The first node is the preferred
+    /// leader.
     Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
-    /// Splits a shard whose row has this epoch.
+    /// Splits a shard, provided that its shard map row is at `epoch`.
     Split { shard: ShardId, epoch: Epoch },
-    /// Lets the cluster change by itself.
+    /// Accepts the plan, allowing the cluster to make changes automatically.
     Accept,
-    /// Hands the leadership of a shard to a node.
+    /// Transfers a shard's leadership to the node `to`.
     TransferLeadership { shard: ShardId, to: NodeId },
 }
 
 impl AdminOperation {
-    /// The shard whose leader takes the operation.
+    /// Returns the shard whose leader handles the operation.
     fn shard(&self) -> ShardId {
         match self {
             Self::SetMemberState { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
@@ -46,7 +47,8 @@ impl AdminOperation {
         }
     }
 
-    /// Sends the operation. The node is told `until`, so that it does not carry out an operation that its caller has given up.
+    /// Sends the operation with `until` as its gRPC deadline, so that the node doesn't execute it after the caller has
+    /// given up.
     async fn send(&self, dialer: &Dialer, channel: Channel, until: Instant) -> std::result::Result<(), Status> {
         fn request<M>(dialer: &Dialer, message: M, until: Instant) -> Request<M> {
             let mut request = dialer.request(message);
@@ -82,14 +84,15 @@ impl AdminOperation {
 }
 
 impl Cluster {
-    /// Submits an operation again and again, until it is taken or refused for good, or the deadline has passed.
+    /// Submits an admin operation, retrying until it is accepted, it is permanently rejected, or the deadline expires.
     ///
     /// # Errors
-    /// The error of the last attempt, with the outcome of the whole operation; `Unsupported` if the version of the node does
-    /// not know the operation.
+    /// Returns the last attempt's error, with an outcome that covers all attempts. Returns `Unsupported` if the node
+    /// runs a version that doesn't implement the operation.
     pub(crate) async fn administer(self: &Arc<Self>, operation: &AdminOperation, deadline: Instant) -> Result<()> {
         let destination = Destination::Shard(operation.shard());
-        // `SessionWrite` is the kind that may be sent twice and whose outcome is tracked. No session is used.
+        // `SessionWrite` is the operation kind that can be retried and whose outcome is tracked. No session is actually
+        // used.
         let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
         let mut refusal = None;
         loop {
@@ -112,7 +115,8 @@ impl Cluster {
     }
 }
 
-/// The error for a deadline, with the last refusal: an attempt that the deadline cut short explains nothing.
+/// Appends the last rejection message to a transient error, such as a timeout. The final attempt may have been cut
+/// short by the deadline, in which case its own error explains nothing.
 pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
     match refusal {
         Some(refusal) if error.is_transient() && !error.message().contains(refusal) => {
@@ -124,7 +128,8 @@ pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
 }
 
 impl Execution {
-    /// Sends an operation once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
+    /// Makes one attempt at an admin operation. Returns `None` if there is no final result yet, in which case
+    /// [`next`](Self::next) decides how to proceed.
     async fn submit(&mut self, operation: &AdminOperation, sending: &PlannedAttempt) -> Option<Result<()>> {
         let node = sending.node;
         let until = (Instant::now() + sending.response_timeout).min(self.deadline);
@@ -139,7 +144,7 @@ impl Execution {
                 self.record_unreachable(self.cluster.record_unreachable(node, &address, reason));
                 return None;
             }
-            // A timeout does not prove the node unreachable: the attempt may have had too little time.
+            // A timeout doesn't show that the node is unreachable, since the attempt may have had too little time left.
             Err(_) => {
                 self.last = Some(Failure::NotSent);
                 return None;
@@ -163,7 +168,8 @@ impl Execution {
             Ok(Err(status)) if kv_proto::status::from_details(status.details()).is_some() => {
                 self.record_rejection(convert::status(&status));
             }
-            // These codes come from the transport, which enforces the deadline too, and are no answer of the node.
+            // These codes are not a response from the node. They come from the transport, which also enforces the
+            // deadline.
             Ok(Err(status)) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                 self.last = Some(Failure::NoAnswer);
             }

@@ -1,4 +1,4 @@
-//! Asks one shard for its revision, or for its changes, with the same retries as operations on keys.
+//! Fetches a shard's current revision or its recent changes, with the same retry logic as key operations.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,15 +16,17 @@ use crate::{
     net::{cluster::Cluster, convert},
 };
 
-/// A replica without changes in the range answers after half of the deadline that it is told, in whole ticks. This one makes
-/// it answer at its next tick, if that has the default of 50 ms. The time doubles whenever a node misses it.
+/// Initial server-side timeout for a changes request. A replica with no changes in the range responds after half of
+/// this timeout, rounded to whole ticks, so this value makes it respond on its next tick (at the default of 50 ms). The
+/// timeout doubles each time a node exceeds it.
 const INITIAL_SERVER_TIMEOUT: Duration = Duration::from_millis(190);
 
 impl Cluster {
-    /// The changes that the shard has now; it does not wait for later ones. `None` if the replica lacks the history.
+    /// Fetches the changes that are currently available in the shard, without waiting for new ones. Returns `None` if
+    /// the replica no longer has the requested history.
     ///
     /// # Errors
-    /// The error of the last attempt.
+    /// Returns the last attempt's error.
     pub(crate) async fn changes(
         self: &Arc<Self>,
         request: &ChangesRequest,
@@ -36,8 +38,8 @@ impl Cluster {
 
         loop {
             let Next::Send(sending) = execution.next().await? else { continue };
-            // A replica without changes would wait for some. A short deadline makes it answer soon, and the client
-            // still waits for the full time.
+            // A replica with no changes would wait for new ones. A short server-side deadline makes it respond
+            // promptly, while the client still waits for its full timeout.
             let server_deadline =
                 if request.after.is_some() { deadline.min(Instant::now() + timeout) } else { deadline };
             let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
@@ -47,7 +49,7 @@ impl Cluster {
 
             match convert::changes(request, result) {
                 Ok(changes) => {
-                    // Any replica tells its changes, so only the answer with the revision shows who leads.
+                    // Any replica can serve changes, so only the response to a revision query identifies the leader.
                     if request.after.is_none() {
                         execution.record_success();
                     }

@@ -1,5 +1,6 @@
-//! Sends an operation that relies on the tokens of locks: a fenced transaction, a renewal or a release. On a new stream each
-//! token is checked first, because the cluster may have been restored since the last one.
+//! Sends operations that depend on fencing tokens: fenced transactions, lock renewals and lock releases. Before such an
+//! operation is sent on a new stream, each token is revalidated, because the cluster may have been restored since the
+//! previous stream.
 
 use std::sync::Arc;
 
@@ -18,10 +19,11 @@ use crate::{
 };
 
 impl Cluster {
-    /// The same as [`Execution::send`].
+    /// Sends the operation like [`Execution::send`], but first revalidates the locks in `claims` if the stream was
+    /// opened after their last check.
     ///
     /// # Errors
-    /// If a restore has taken one of the locks, or the check fails.
+    /// Fails if a restore invalidated one of the locks, or if the validation read fails.
     pub(super) fn send_fenced<'a>(
         self: &'a Arc<Self>,
         execution: &'a mut Execution,
@@ -34,7 +36,7 @@ impl Cluster {
                 for claim in claims {
                     let streams_max = claim.streams_max().map_err(|lost| match execution.outcome() {
                         Outcome::NotApplied => lost,
-                        // A conflict would promise that nothing was written.
+                        // Don't return `Conflict`, which would imply that nothing was written.
                         Outcome::Unknown => execution.failure(ErrorKind::SessionExpired, lost.message().to_owned()),
                     })?;
                     execution.streams_max = execution.streams_max.min(streams_max);
@@ -46,7 +48,8 @@ impl Cluster {
                     return Ok(sent);
                 }
 
-                // The operation was held back from a new stream, since the cluster may have been restored meanwhile.
+                // The operation was not sent because the stream is new, and the cluster may have been restored in the
+                // meantime. Revalidate the locks.
                 for claim in claims {
                     let checked = self.check(claim, execution.deadline).await;
                     checked.map_err(|error| error.with_outcome(execution.outcome()))?;
@@ -56,8 +59,8 @@ impl Cluster {
     }
 
     async fn check(self: &Arc<Self>, claim: &Claim, deadline: Instant) -> Result<()> {
-        // This is taken before the read. A stream that opens later may lead to a restored cluster, of which the read
-        // says nothing.
+        // Capture this before the read. A stream opened later could be connected to a restored cluster, which the read
+        // says nothing about.
         let newest = StreamOrdinal::newest();
         let get =
             Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };

@@ -1,9 +1,11 @@
-//! Starts a call, so that it goes on whether or not its caller polls it.
+//! Starts a call so that it makes progress whether or not the caller polls it.
 //!
-//! Most calls end with their first attempt. The link's task completes these, and frees their stamps. A call that must
-//! wait or try again gets a task of its own. The caller only collects the result, or ends the call by dropping it.
+//! Most calls complete on their first attempt. The link's task completes those and releases their session stamps. A
+//! call that has to wait or retry gets its own task. The caller only collects the result, or cancels the call by
+//! dropping it.
 //!
-//! Invariant: a call is moved from stage to stage, and never copied. So it has one stamp, and one attempt at a time.
+//! Invariant: a call is moved from stage to stage and never copied, so it holds one stamp and has one attempt in flight
+//! at a time.
 
 use std::{
     pin::Pin,
@@ -33,17 +35,18 @@ use crate::{
 };
 
 impl Cluster {
-    /// Runs one operation until it has an answer, an error that retries can't resolve, or the deadline has passed. It
-    /// relies on the tokens of `claims`. The operation begins at once, and not at the first poll.
+    /// Runs an operation until it gets a response, fails with a non-retryable error, or reaches the deadline. `claims`
+    /// are the locks whose fencing tokens the operation depends on. The operation starts immediately rather than on the
+    /// first poll.
     ///
     /// # Errors
-    /// The error of the last attempt, with the outcome of the whole operation.
+    /// Returns the last attempt's error, with an outcome that covers all attempts.
     pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> CallFuture {
         let now = Instant::now();
         self.start(operation, claims, now, deadline.saturating_duration_since(now))
     }
 
-    /// The same, with a deadline that is this far away.
+    /// Runs an operation like [`Self::run`], with a deadline of `time` from now.
     #[inline]
     pub(crate) fn run_within(
         self: &Arc<Self>,
@@ -65,7 +68,7 @@ impl Cluster {
         let began = self.routing.time(now);
         let end = began.plus_micros(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
 
-        // A call is large, so it is put in its final place first.
+        // `Call` is large, so store it in its final location first to avoid moving it.
         let attempt = Arc::new(FirstAttempt { runtime: Handle::current(), state: Mutex::default() });
         let mut state = lock(&attempt.state);
         let call = state.call.insert(Call::new(self, operation, (deadline, end)));
@@ -86,7 +89,7 @@ impl Cluster {
 }
 
 impl Call {
-    /// The target of the first attempt, unless the call has to wait for something first.
+    /// Returns the planned first attempt and the link to send it on, or `None` if the call can't be sent immediately.
     fn first_target(&mut self, now: Time) -> Option<(PlannedAttempt, Arc<Link>)> {
         if matches!(self.operation, Operation::AwaitMessages(_)) || !self.try_stamp() {
             return None;
@@ -107,9 +110,10 @@ impl Call {
     }
 }
 
-/// A call that its caller and a link share.
+/// The state of a call, shared between its caller and the link that carries its first attempt.
 struct FirstAttempt {
-    /// The caller's runtime. That of the link may be the reason for a retry, by having ended.
+    /// The caller's runtime, on which retries are spawned. The link's runtime can't be used, since its shutdown may be
+    /// what caused the retry.
     runtime: Handle,
     state: Mutex<State>,
 }
@@ -123,7 +127,7 @@ struct State {
 
 #[derive(Default)]
 enum Stage {
-    /// The call has not begun, or its caller has left.
+    /// The call has not started yet, or the caller dropped it.
     #[default]
     Idle,
     Sent(PlannedAttempt),
@@ -132,12 +136,12 @@ enum Stage {
 }
 
 impl FirstAttempt {
-    /// Ends the call, or tries it again.
+    /// Handles a failed first attempt by either completing the call with an error or spawning a task to retry it.
     #[cold]
     fn after_failure(&self, mut state: MutexGuard<'_, State>) {
         let Some(Call { execution, .. }) = &mut state.call else { return };
         match execution.decide() {
-            // Conflicts are common, and need no task either.
+            // Conflicts are common, so final errors are also returned without spawning a task.
             Decision::GiveUp(error) => {
                 state.stage = Stage::Done(Some(Err(execution.give_up(error))));
                 state.call = None;
@@ -165,8 +169,8 @@ impl Caller for FirstAttempt {
         call.execution.expects_answer = false;
         let Some(answer) = call.handle_response(result) else { return self.after_failure(state) };
 
-        // A get holds no stamp and no value. If its caller frees the key, the allocator has that memory at hand for
-        // the caller's next key.
+        // A get holds no stamp or value, so leave it for the caller to drop. If the caller frees the key, the allocator
+        // can reuse that memory for the caller's next key.
         if !matches!(call.operation, Operation::Get { .. }) {
             state.call = None;
         }
@@ -182,10 +186,10 @@ impl Caller for FirstAttempt {
     }
 }
 
-/// The caller's wait for the result. Dropping it ends the call.
+/// A future that resolves to the result of a call. Dropping it cancels the call.
 pub(crate) struct CallFuture {
     attempt: Arc<FirstAttempt>,
-    /// `None` if a task makes the first attempt too.
+    /// The link's handle for the first attempt, or `None` if a spawned task makes the first attempt too.
     ticket: Option<Ticket>,
     is_done: bool,
 }
@@ -227,7 +231,7 @@ impl Drop for CallFuture {
     }
 }
 
-/// Releases the lock and wakes the caller, if it waits.
+/// Releases the lock and wakes the caller if it is waiting.
 fn wake(mut state: MutexGuard<'_, State>) {
     let waker = state.waker.take();
     drop(state);

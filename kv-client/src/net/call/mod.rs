@@ -1,7 +1,7 @@
-//! Runs one operation over the network, with all its retries. The core's router decides each step, and this module
-//! carries it out.
+//! Runs a single operation over the network, including all retries. kv-core's router decides each step, and this module
+//! executes it.
 //!
-//! An operation on keys begins in [`first_attempt`], and goes on in [`retries`] if that does not settle it.
+//! A key operation starts in [`first_attempt`], and continues in [`retries`] if the first attempt doesn't complete it.
 
 mod admin;
 mod changes;
@@ -32,16 +32,17 @@ use crate::model::{
     types::Entry,
 };
 
-/// Deadlines below this are too short to judge a node by.
+/// Minimum time that a node must be given to respond before a timeout counts against it.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// The further time for the opening of a snapshot. A second attempt would leave the first one's snapshot open for a minute.
+/// Extra response time allowed when opening a snapshot, which may have to wait for a consistent cut. A retry would
+/// leave the first attempt's snapshot open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 
 const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages come late; \
     spread them over more clients";
 
-/// One attempt, as the router has planned it.
+/// The target and timeout that the router chose for one attempt.
 struct PlannedAttempt {
     node: NodeId,
     shard: ShardId,
@@ -52,11 +53,11 @@ struct PlannedAttempt {
 /// The next step of an operation.
 enum Next {
     Send(PlannedAttempt),
-    /// Take a stamp in a new session first.
+    /// The write needs a stamp from a new session before it can be sent.
     Renew,
 }
 
-/// The failure of the last attempt.
+/// The reason why an operation's last attempt failed.
 enum Failure {
     Refused(CoreError),
     LocalBackpressure(CoreError),
@@ -64,31 +65,33 @@ enum Failure {
     NotSent,
     ConnectionLost,
     NoAnswer,
-    /// It was not sent, because the stream is newer than `streams_max`.
+    /// The operation was not sent because the stream is newer than its `streams_max` allows.
     NewStream,
-    /// It was not sent, because all links for waits are full. A retry would only hide that messages come late.
+    /// The long poll was not sent because all links for long polls are full. It is not retried, since that would only
+    /// hide the fact that messages are being delayed.
     TooManyWaits,
 }
 
-/// The state of an operation between its attempts.
+/// The retry state of an operation, kept across its attempts.
 struct Execution {
     cluster: Arc<Cluster>,
     kind: OperationKind,
     deadline: Instant,
     attempt: Attempt,
     last: Option<Failure>,
-    /// A decision that was made where it could not be carried out.
+    /// A router decision that was made in a context that couldn't act on it, saved for the next call to `next`.
     decided: Option<Box<Decision>>,
-    /// Whether an attempt is under way that a healthy node answers without delay.
+    /// Whether an attempt is in flight that a healthy node would respond to immediately.
     expects_answer: bool,
-    /// Why a node could not be reached. Reset by any later failure other than a missing leader.
+    /// The reason why a node was unreachable. Cleared by any later failure other than a missing leader.
     unreachable: Option<Arc<str>>,
-    /// The message of the last answer, if it said that the shard has no leader or that another node leads.
+    /// The error message of the last response, if it reported that the shard has no leader or that another node is the
+    /// leader.
     leaderless: Option<Arc<str>>,
-    /// The key's current entry, if the last answer was a conflict that included it.
+    /// The key's current entry, if the last response was a conflict that included it.
     current_entry: Option<Box<Entry>>,
     was_stream_denied: bool,
-    /// The newest stream on which the operation may be sent.
+    /// The newest stream on which the operation may be sent without revalidating its fencing tokens.
     streams_max: StreamOrdinal,
 }
 
@@ -115,7 +118,8 @@ impl Execution {
         }
     }
 
-    /// Waits until the operation can be sent to a node, or needs a new session.
+    /// Waits until the operation can be sent to a node or needs a new session. Fails if the router gives up on the
+    /// operation.
     async fn next(&mut self) -> Result<Next> {
         if matches!(self.last, Some(Failure::TooManyWaits)) {
             return Err(self.failure(ErrorKind::Overloaded, TOO_MANY_WAITS));
@@ -123,7 +127,7 @@ impl Execution {
 
         let routing = Arc::clone(&self.cluster.routing);
         loop {
-            // The wait for a new map begins before the decision, so that no map is missed that arrives in between.
+            // Subscribe to shard map changes before deciding, so that an update that arrives in between isn't missed.
             let mut map_changed = std::pin::pin!(routing.map_changed.notified());
             let decision = match self.decided.take() {
                 Some(decision) => *decision,
@@ -148,7 +152,7 @@ impl Execution {
         }
     }
 
-    /// Tells the router how the last attempt has ended, and asks it for the next step.
+    /// Reports the result of the last attempt to the router, and returns the router's decision on the next step.
     fn decide(&mut self) -> Decision {
         self.decide_at(self.cluster.routing.time(Instant::now()))
     }
@@ -168,7 +172,8 @@ impl Execution {
         let decision = self.attempt.next(&mut router, last, now, fastrand::u64(..));
         self.last = None;
 
-        // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map shows that.
+        // A leaderless shard can indicate a restore, after which the shard may have moved or may no longer exist.
+        // Refresh the shard map to find out.
         let is_map_suspect = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
         if router.map_wanted() || is_map_suspect {
             routing.map_wanted.notify_one();
@@ -176,7 +181,8 @@ impl Execution {
         decision
     }
 
-    /// The next step of a write whose session the client has dropped.
+    /// Returns the next step for a write whose session the client discarded after a restore. Fails if an earlier
+    /// attempt may have been applied.
     fn leave_session(&mut self) -> Result<Next> {
         match self.attempt.session_dropped() {
             Decision::GiveUp(error) => Err(error.into()),
@@ -184,7 +190,8 @@ impl Execution {
         }
     }
 
-    /// Sends the operation once. `None` if there is no result; then [`next`](Self::next) decides how to go on.
+    /// Makes one attempt to send the operation. Returns `None` if no result was received, in which case
+    /// [`next`](Self::next) decides how to proceed.
     fn send(
         &mut self,
         planned: &PlannedAttempt,
@@ -193,7 +200,8 @@ impl Execution {
         self.send_with_server_deadline(planned, operation, self.deadline)
     }
 
-    /// The same, and the node is told this deadline. The wait for its answer does not depend on it.
+    /// Makes one attempt like [`send`](Self::send), but passes `server_deadline` to the node. This doesn't affect how
+    /// long the client waits for the response.
     async fn send_with_server_deadline(
         &mut self,
         planned: &PlannedAttempt,
@@ -227,16 +235,18 @@ impl Execution {
         PendingOp { streams_max: self.streams_max, ..pending }
     }
 
-    /// Begins the wait for the answer to an attempt, which the node may hold back for `wait`.
+    /// Marks an attempt as in flight and returns its response timeout. `wait` is how long the node may legitimately
+    /// delay the response.
     fn begin_wait(&mut self, planned: &PlannedAttempt, wait: Duration, now: Instant) -> ResponseTimeout {
-        // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
+        // Silence is expected while a consumer long-polls for messages or a snapshot waits for its cut.
         self.expects_answer = wait.is_zero();
         let until = (now + (planned.response_timeout + wait)).min(self.deadline);
         ResponseTimeout::new(now, until, self.expects_answer && self.attempt.ends_at_silence())
             .extend_during_transfers(self.deadline)
     }
 
-    /// Ends that wait. Returns the same as [`send`](Self::send).
+    /// Marks the in-flight attempt as finished. Returns the node's result, or records the failure and returns `None`,
+    /// as [`send`](Self::send) does.
     fn end_wait(
         &mut self,
         planned: &PlannedAttempt,
@@ -247,12 +257,12 @@ impl Execution {
         result.map_err(|failure| self.record_failure(planned, failure, address)).ok()
     }
 
-    /// Records why an attempt has no result.
+    /// Records a link error as the reason why the attempt failed.
     fn record_failure(&mut self, planned: &PlannedAttempt, failure: LinkError, address: Option<&str>) {
         self.cluster.check_runtime();
 
-        // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
-        // earlier failure is kept, since it explains more.
+        // If a short deadline expired before the operation was even sent, the node is not to blame. Keep the reason for
+        // any earlier failure, which is more informative.
         let was_short = planned.response_timeout < RESPONSE_TIMEOUT_MIN && Instant::now() >= self.deadline;
         if was_short && matches!(failure, LinkError::NotSent(_) | LinkError::Congested) {
             self.last = Some(Failure::NotSent);
@@ -273,7 +283,7 @@ impl Execution {
                 self.unreachable = Some(reason);
                 Failure::ConnectionLost
             }
-            // One node may have missed a change of the users, so the operation gets a second attempt.
+            // This node may have missed an update to the users, so allow one retry.
             LinkError::StreamDenied(reason) if !self.was_stream_denied => {
                 self.was_stream_denied = true;
                 self.unreachable = Some(reason);
@@ -292,7 +302,7 @@ impl Execution {
         });
     }
 
-    /// Records that the node answered with an error.
+    /// Records that the node responded with an error.
     fn record_rejection(&mut self, error: CoreError) {
         let no_leader = matches!(error.kind(), CoreKind::NoQuorum | CoreKind::NotLeader | CoreKind::StaleEpoch);
         self.leaderless = no_leader.then(|| error.message().into());
@@ -302,7 +312,7 @@ impl Execution {
         self.last = Some(Failure::Refused(error));
     }
 
-    /// Records that the node answered with a result.
+    /// Records that the node responded successfully.
     fn record_success(&mut self) {
         self.record_success_at(self.cluster.routing.time(Instant::now()));
     }
@@ -316,12 +326,12 @@ impl Execution {
         if is_write && self.attempt.is_uncertain() { Outcome::Unknown } else { Outcome::NotApplied }
     }
 
-    /// An error that does not come from the router.
+    /// Creates an error for a failure that the router didn't report, with the operation's current outcome.
     fn failure(&self, kind: ErrorKind, message: impl Into<std::borrow::Cow<'static, str>>) -> Error {
         Error::not_applied(kind, message).with_outcome(self.outcome())
     }
 
-    /// The error when the deadline passed before a session was open.
+    /// Returns the error for a write whose deadline expired before a session could be opened.
     fn no_session(&self, last_error: &LastError) -> Error {
         let message = "no session could be opened before the deadline";
         match last_error.get() {
@@ -330,7 +340,8 @@ impl Execution {
         }
     }
 
-    /// The router's final error, with the reason why a node was not reached, which the router does not know.
+    /// Converts the router's final error into a client error. A timeout becomes `Unavailable` if a node was unreachable
+    /// or the shard had no leader, and includes the connection error, which the router doesn't have.
     fn give_up(&mut self, error: CoreError) -> Error {
         let error = Error::from(error).with_current_entry(self.current_entry.take().map(|entry| *entry));
         let message = match (&self.unreachable, &self.leaderless) {
@@ -344,8 +355,9 @@ impl Execution {
     }
 }
 
-/// A caller that gives up, as by an outer timeout, tells the router as much as a deadline does. Otherwise a client whose
-/// callers all give up early would never leave a frozen node.
+/// Reports an unanswered attempt to the router when the caller cancels the operation (with an outer timeout, for
+/// example), just as if the deadline had expired. Otherwise a client whose callers all cancel early would never fail
+/// over from a frozen node.
 impl Drop for Execution {
     fn drop(&mut self) {
         if self.expects_answer {

@@ -1,8 +1,8 @@
-//! An operation on keys, with its stamp and its retries.
+//! The retry loop for key operations, including their session stamps.
 //!
-//! A write takes a stamp, its number in the shard's session, before it is first sent. It keeps the stamp in all
-//! attempts, so that it runs at most once. The router also decides whether a write with an uncertain outcome is sent
-//! again as a sync write, and whether a write whose session has expired may go on in a new one.
+//! Before a write is first sent it takes a stamp, which is its sequence number in the session with the shard. It keeps
+//! the same stamp across attempts, so it is applied at most once. The router decides whether a write with an uncertain
+//! outcome is retried as a sync write, and whether a write whose session expired may continue in a new session.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,10 +34,11 @@ use crate::{
     },
 };
 
-/// An opening that is this late for its own deadline is in a runtime that no longer runs.
+/// Grace period for a session-opening task. If the task overruns its own deadline by this much, its runtime is assumed
+/// to have stopped running.
 const OPENING_LATE: Duration = Duration::from_millis(100);
 
-/// An operation under way. Dropping it frees its value and its stamp.
+/// An in-flight key operation. Dropping it frees its value and releases its session stamp.
 pub(super) struct Call {
     pub(super) execution: Execution,
     pub(super) operation: Operation,
@@ -45,7 +46,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// A call with its deadline, on Tokio's clock and on the router's.
+    /// Creates a call. The deadline is given twice: on Tokio's clock and on the router's clock.
     #[inline]
     pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, (deadline, end): (Instant, Time)) -> Self {
         let (kind, destination) = route(&operation);
@@ -53,7 +54,7 @@ impl Call {
         Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline), operation, stamped: None }
     }
 
-    /// Makes all further attempts in a task.
+    /// Spawns a task that makes all remaining attempts.
     pub(super) fn spawn(self, runtime: &Handle, claims: Vec<Arc<Claim>>) -> SpawnedFuture<Answer> {
         SpawnedFuture::spawn(runtime, self.operation.outcome_if_cancelled(), Box::pin(self.finish(claims)))
     }
@@ -61,8 +62,8 @@ impl Call {
     async fn finish(mut self, claims: Vec<Arc<Claim>>) -> Result<Answer> {
         let cluster = Arc::clone(&self.execution.cluster);
         loop {
-            // The stamp is taken before the node is chosen, because the answer to the opening of a session shows who
-            // leads the shard.
+            // Take the stamp before choosing a node, because the response to opening a session reveals the shard's
+            // leader.
             if self.stamped.is_none()
                 && let Some(shard) = self.session_shard()
             {
@@ -70,7 +71,7 @@ impl Call {
             }
 
             let mut next = self.execution.next().await?;
-            // A session from before a restore is of no use in the restored cluster.
+            // A session from before a restore is not valid in the restored cluster.
             if self.stamped.as_ref().is_some_and(|(_, stamp)| stamp.is_before(cluster.routing.restores())) {
                 next = self.execution.leave_session()?;
             }
@@ -80,14 +81,15 @@ impl Call {
                 continue;
             };
 
-            // A session belongs to one shard, so a write whose key has moved needs a new stamp. But one that may have
-            // been applied keeps its stamp: only that prevents a second run.
+            // A session belongs to one shard, so a write needs a new stamp if its key moved. However, a write that may
+            // already have been applied must keep its stamp, which is the only thing that prevents applying it twice.
             let elsewhere = self.stamped.as_ref().is_none_or(|(shard, _)| *shard != sending.shard);
             if self.needs_stamp() && elsewhere && !self.execution.attempt.is_uncertain() {
                 self.stamped = Some((sending.shard, cluster.take_stamp(sending.shard, &self.execution).await?));
             }
 
-            // The token of an async write would say nothing about an earlier attempt with an unknown outcome.
+            // An async write's token wouldn't cover an earlier attempt whose outcome is unknown, so retry as a sync
+            // write.
             if let Operation::Write(write) = &mut self.operation
                 && self.execution.attempt.must_be_sync()
             {
@@ -105,7 +107,7 @@ impl Call {
         }
     }
 
-    /// Takes the first stamp, if the call needs one. Returns false if it would have to wait for that.
+    /// Takes the call's first session stamp, if it needs one. Returns false if no stamp is available without waiting.
     pub(super) fn try_stamp(&mut self) -> bool {
         if let Some(shard) = self.session_shard() {
             let cluster = &self.execution.cluster;
@@ -114,18 +116,20 @@ impl Call {
         self.stamped.is_some() || !self.needs_stamp()
     }
 
-    /// False if a split or a restore has come between the stamp and the choice of this shard.
+    /// Returns whether the call's session stamp, if any, is valid in `shard`. It isn't if a split or restore happened
+    /// between taking the stamp and choosing the shard.
     pub(super) fn is_stamp_valid_in(&self, shard: ShardId) -> bool {
         let routing = &self.execution.cluster.routing;
         self.stamped.as_ref().is_none_or(|(of, stamp)| *of == shard && !stamp.is_before(routing.restores()))
     }
 
-    /// The message for the next attempt.
+    /// Builds the wire message for the next attempt.
     pub(super) fn message(&self) -> v1::op::Operation {
         convert::operation(&self.operation, self.stamped.as_ref().map(|(_, stamp)| stamp.to_wire()))
     }
 
-    /// Takes a node's result. `None` if it is a refusal; then the router decides how to go on.
+    /// Processes a node's response. Returns `None` if the node rejected the operation, in which case the router decides
+    /// how to proceed.
     #[inline]
     pub(super) fn handle_response(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
         match convert::answer(&self.operation, result) {
@@ -134,7 +138,7 @@ impl Call {
                 Some(answer)
             }
             Err(error) => {
-                // The session is dropped at once, so that other writes don't use it, even if this one gives up.
+                // Discard the session immediately so that other writes don't use it, even if this write isn't retried.
                 if error.kind() == CoreKind::SessionExpired {
                     self.forget_session();
                 }
@@ -162,8 +166,8 @@ impl Call {
 }
 
 impl Cluster {
-    /// Takes a stamp from the shard's session. Opens a session if there is none, and waits if too many writes are under
-    /// way.
+    /// Takes a stamp (sequence number) from the session with `shard`. Opens a session if there is none, and waits if
+    /// too many writes are in flight.
     async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Stamp> {
         let window = match self.sessions.of(shard).current(self.routing.restores()) {
             Some(window) => window,
@@ -178,10 +182,11 @@ impl Cluster {
         })
     }
 
-    /// The shard's session, which all concurrent writers share. Opens one if there is none.
+    /// Returns the session with `shard`, opening one if necessary. All concurrent writers share it.
     ///
-    /// The opening continues after its caller's deadline. If it were aborted, the shard might keep a session that no
-    /// client knows, in the place of another client's, and the next write would have to start over.
+    /// Opening the session continues even after the caller's deadline expires. If it were aborted, the shard could be
+    /// left with an orphaned session that displaces another client's session, and the next write would have to start
+    /// over.
     async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Arc<Window>> {
         let session = self.sessions.of(shard);
         loop {
@@ -191,13 +196,15 @@ impl Cluster {
 
             let opening = session.opening(|| {
                 let cluster = Arc::clone(self);
-                // Other callers may share this opening, so a short deadline of the first must not cut it off.
+                // Other callers may wait for this same session, so the first caller's short deadline must not cut the
+                // attempt short.
                 let deadline = execution.deadline.max(Instant::now() + RESPONSE_TIMEOUT_MIN);
                 let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
                 Opening::begin(deadline, open)
             });
 
-            // The opening may have been begun for another caller, and so end before or after this one's deadline.
+            // Another caller may have started opening the session, so that attempt's deadline can be earlier or later
+            // than this caller's.
             let has_less_time = opening.deadline < execution.deadline;
             let until = if opening.deadline > execution.deadline {
                 execution.deadline
@@ -206,7 +213,8 @@ impl Cluster {
             };
             let opened = match timeout_at(until, opening.window).await {
                 Ok(Some(opened)) => opened,
-                // The opening has ended with its runtime. That may be this task's too, which must then get to end.
+                // The opening task was cancelled because its runtime shut down. This task may be on the same runtime,
+                // so yield to let it be cancelled too.
                 Ok(None) => {
                     yield_now().await;
                     continue;
@@ -216,16 +224,17 @@ impl Cluster {
 
             match opened {
                 Ok(window) => return Ok(window),
-                // The session was being opened for a caller with an earlier deadline: try again.
+                // The session was being opened for a caller with an earlier deadline, so retry.
                 Err(error) if has_less_time && Instant::now() < execution.deadline && error.is_transient() => {}
-                // The caller asks about the write, not about the session. The write has not been sent, or is as
-                // uncertain as before.
+                // Report the outcome of the write, not that of opening the session. The write is either unsent or just
+                // as uncertain as before.
                 Err(error) => return Err(error.with_outcome(execution.outcome())),
             }
         }
     }
 
-    /// Opens a session, and records the reason while it can't.
+    /// Opens a session with `shard`, retrying until the deadline. Keeps `last_error` updated with the reason for the
+    /// latest failure.
     async fn open_session(
         self: &Arc<Self>,
         shard: ShardId,
@@ -234,7 +243,7 @@ impl Cluster {
     ) -> Result<Arc<Window>> {
         let mut execution = Execution::new(self, OperationKind::SessionWrite, Destination::Shard(shard), deadline);
         loop {
-            // `next` never asks for a new session here, because the opening of a session does not run in one.
+            // `next` never requests a new session here, because opening a session doesn't itself run in a session.
             last_error.set(execution.unreachable.as_ref().or(execution.leaderless.as_ref()).cloned());
             let Next::Send(sending) = execution.next().await? else { continue };
             let open = v1::op::Operation::OpenSession(v1::OpenSessionRequest::default());
@@ -250,7 +259,7 @@ impl Cluster {
     }
 }
 
-/// The kind of an operation, and its shard.
+/// Returns an operation's kind and destination, which the router uses to choose a node.
 fn route(operation: &Operation) -> (OperationKind, Destination) {
     let read = |consistency: &Consistency| match consistency {
         Consistency::Linearizable => OperationKind::Read,

@@ -1,4 +1,5 @@
-//! The calls of snapshots. The router finds the leader for an opening. All other calls have one node that can answer.
+//! Network calls for snapshots. Opening a snapshot goes through the router to find a leader. Every other call can only
+//! be served by one specific node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,12 +26,12 @@ use crate::{
     },
 };
 
-/// The pause between two attempts at one node doubles from the first of these times to the second.
+/// Initial backoff between attempts at the same node. It doubles after each attempt, up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 impl Cluster {
-    /// Opens a snapshot, which the caller must close. No further attempt begins once it `is_abandoned`.
+    /// Opens a snapshot, which the caller must close. Stops retrying once `is_abandoned` returns true.
     pub(crate) async fn open_snapshot(
         self: &Arc<Self>,
         range: &KeyRange,
@@ -63,7 +64,8 @@ impl Cluster {
                     execution = at(Destination::Shard(META_SHARD));
                 }
                 Ok(_) => execution.record_rejection(convert::mismatch()),
-                // The router would slow down all of this client's calls to the node, although only snapshots are at a limit.
+                // Treat this as local backpressure. Otherwise the router would throttle all of this client's calls to
+                // the node, even though only the snapshot limit was reached.
                 Err(error) if error.kind() == CoreKind::Overloaded => {
                     refusal = Some(error.message().to_owned());
                     execution.last = Some(Failure::LocalBackpressure(error));
@@ -78,7 +80,8 @@ impl Cluster {
         }
     }
 
-    /// Asks one node until it has a result, an error that won't pass, or the deadline is near.
+    /// Sends a request to a specific node, retrying with backoff until it succeeds, fails with a non-transient error,
+    /// or has no time left for another retry.
     pub(crate) async fn call_node(
         self: &Arc<Self>,
         node: NodeId,
@@ -88,7 +91,7 @@ impl Cluster {
     ) -> Result<Option<v1::result::Result>> {
         let mut backoff = BACKOFF_MIN;
         loop {
-            // An attempt lasts until the deadline, so a check after its failure would come too late.
+            // An attempt can last until the deadline, so checking the runtime only after a failure would be too late.
             self.check_runtime();
             let error = match self.call_node_once(node, shard, request.clone(), deadline).await {
                 Ok(Some(v1::result::Result::Error(detail))) => error_from_wire(detail).into(),

@@ -1,6 +1,7 @@
-//! The token of a client.
+//! Handling of the client's authentication token.
 //!
-//! Invariant: it is sent only over TLS or to a loopback address, and no error or `Debug` shows it.
+//! Invariant: the token is only sent over TLS or to a loopback address, and never appears in an error or in `Debug`
+//! output.
 
 use std::net::IpAddr;
 
@@ -14,17 +15,18 @@ use crate::{
     text::pasted,
 };
 
-/// The variable with the token of a client that has TLS and is given no token.
+/// The environment variable from which the token is read if the client uses TLS and no token is configured.
 pub const TOKEN_VARIABLE: &str = "KV_TOKEN";
-/// Far longer than any token. A longer text is refused.
+/// Maximum accepted token length in bytes, far longer than any real token.
 const TOKEN_BYTES_MAX: usize = 256;
 
-/// The metadata of each call of a client; empty if it has no token.
+/// Builds the gRPC metadata that authenticates each of the client's calls. It is empty if the client has no token.
 pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
     let invalid = |message| Error::not_applied(ErrorKind::Invalid, message);
     let token = match (&settings.token, &settings.tls) {
         (Some(token), _) => token.0.clone(),
-        // The variable is read only with TLS, so a token in the environment never goes out in plain text by accident.
+        // Only read the variable when TLS is on, so that a token in the environment is never sent in plain text by
+        // accident.
         (None, Some(_)) => std::env::var_os(TOKEN_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
         (None, None) => String::new(),
     };
@@ -49,10 +51,10 @@ pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
     Ok(metadata)
 }
 
-/// The reason for which a token is not sent.
+/// The error message for an attempt to send a token to a remote address without TLS.
 pub(crate) const NEEDS_TLS: &str = "a token goes to another machine only over TLS; add ?tls=ca.pem to the address";
 
-/// Whether an address is certainly one of this machine.
+/// Returns whether `address` is `localhost` or a loopback IP address.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host_of(address);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())

@@ -1,4 +1,4 @@
-//! Opens the connections of a client, with or without TLS.
+//! Opens the client's connections, with or without TLS.
 
 use std::{
     sync::{Arc, Mutex},
@@ -31,22 +31,23 @@ use crate::{
     },
 };
 
-/// Bytes that a node may send before the client has read them. Then it must wait.
+/// HTTP/2 flow control window: the number of bytes a node may send before it has to wait for the client to read them.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// Most bytes of a frame on an observed connection. A node makes a system call for each frame. Other connections keep
-/// the default of 16 KiB, since only whole frames show their progress.
+/// Maximum HTTP/2 frame size on a connection whose incoming data is observed directly. Large frames are cheaper,
+/// because a node makes one system call per frame. Other connections keep the default of 16 KiB, since their progress
+/// is only visible in whole frames.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
-/// A name that has been resolved before is resolved again within this time.
+/// Time within which looking up a previously resolved host name is expected to complete.
 const RESOLVED_WAIT: Duration = Duration::from_millis(10);
 
-/// The keepalive of a connection.
+/// HTTP/2 keepalive settings for a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keepalive {
-    /// A ping is sent after this time without a frame, even if the connection is not in use.
+    /// How long to wait without receiving a frame before sending a ping. This also applies to idle connections.
     pub(crate) interval: Duration,
-    /// The connection is closed if the ping is not answered within this time.
+    /// How long to wait for a ping response before closing the connection.
     pub(crate) timeout: Duration,
 }
 
@@ -56,25 +57,25 @@ impl Default for Keepalive {
     }
 }
 
-/// Opens connections. They have keepalive, so that a vanished node is noticed.
+/// Opens connections to nodes. The connections use keepalive pings to detect a node that disappears.
 #[derive(Debug)]
 pub(crate) struct Dialer {
-    /// Time to connect to one node.
+    /// Timeout for connecting to one node.
     pub(crate) timeout: Duration,
     keepalive: Keepalive,
-    /// The certificates, and their last version that could be used.
+    /// The TLS settings, and the last configuration that was successfully loaded from them.
     tls: Option<(Tls, Mutex<Arc<ClientConfig>>)>,
-    /// The token, if there is one.
+    /// The gRPC metadata that carries the client's token. Empty if there is no token.
     metadata: MetadataMap,
-    /// The cluster, once it is found.
+    /// The id of the cluster that nodes must belong to, once it has been discovered.
     cluster: Option<ClusterId>,
 }
 
 impl Dialer {
-    /// The dialer of a client.
+    /// Creates a dialer from a client's settings.
     ///
     /// # Errors
-    /// `Invalid` if its certificates or its token can't be used.
+    /// Returns `Invalid` if the certificates or the token are unusable.
     pub(crate) fn new(settings: &Settings) -> Result<Self, Error> {
         let tls = settings.tls.as_ref().map(|tls| tls.load().map(|config| (tls.clone(), Mutex::new(config))));
         let tls = tls.transpose().map_err(|reason| Error::not_applied(ErrorKind::Invalid, reason))?;
@@ -87,27 +88,28 @@ impl Dialer {
         })
     }
 
-    /// A dialer without TLS.
+    /// Creates a dialer that uses neither TLS nor a token.
     pub(crate) fn plain(timeout: Duration, keepalive: Keepalive) -> Self {
         Self { timeout, keepalive, tls: None, metadata: MetadataMap::new(), cluster: None }
     }
 
-    /// From now on [`channel`](Self::channel) refuses the nodes of other clusters.
+    /// Makes [`channel`](Self::channel) reject nodes that don't belong to `cluster`.
     pub(crate) fn restrict_to_cluster(self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self }
     }
 
-    /// A request with the client's token, for a channel of this dialer.
+    /// Wraps `message` in a request that carries the client's token, for use on a channel opened by this dialer.
     pub(crate) fn request<M>(&self, message: M) -> Request<M> {
         Request::from_parts(self.metadata(), Extensions::new(), message)
     }
 
-    /// Connects to an address, unless a node of another cluster has it now. Admin operations and watches don't name their cluster.
+    /// Connects to `address`, failing if the node there belongs to a different cluster. The check is needed because
+    /// admin operations and watches don't include a cluster id.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
         self.channel_with(address, WINDOW_BYTES, WINDOW_BYTES).await
     }
 
-    /// The same, with these windows for each stream and for all together.
+    /// Connects like [`channel`](Self::channel), with the given per-stream and per-connection flow control windows.
     pub(crate) async fn channel_with(
         &self,
         address: &str,
@@ -115,13 +117,14 @@ impl Dialer {
         connection_window_bytes: u32,
     ) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, stream_window_bytes, connection_window_bytes, None, Reconnect::Yes).await?;
-        // A node that refuses this question has no cluster yet, or will refuse the caller's own with a better reason.
+        // Ignore a rejected topology request. Either the node has no cluster yet, or it will reject the caller's own
+        // request with a more useful error.
         self.check_cluster(&channel).await?;
         Ok(channel)
     }
 
-    /// A channel that only ever reaches a node of this cluster, however long it is kept. Backups need that: during an
-    /// outage, a new cluster may be started at the addresses of the lost one.
+    /// Opens a channel that can only ever reach a node of this cluster, however long it is kept. Backups need this
+    /// guarantee because, during an outage, a new cluster may be started at the addresses of the lost one.
     #[cfg(any(feature = "backup", feature = "cli"))]
     pub(crate) async fn cluster_bound_channel(&self, address: &str) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;
@@ -133,11 +136,12 @@ impl Dialer {
         }
     }
 
-    /// Fails if the node is of another cluster. Returns its refusal if it does not say.
+    /// Checks which cluster the node belongs to, and fails if it is not the expected one. If the node doesn't report
+    /// its cluster, returns the status that explains why.
     async fn check_cluster(&self, channel: &Channel) -> Result<Option<Status>, NotConnected> {
         let Some(expected) = self.cluster else { return Ok(None) };
         let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        // No map has changed since this version, so the answer is short.
+        // No map is newer than this version, so the response is small.
         let asked = client.topology(self.request(TopologyRequest { changes_since: u64::MAX }));
         let answer = timeout(self.timeout, asked).await.map_err(|_| self.timeout_error())?;
 
@@ -149,7 +153,7 @@ impl Dialer {
         }
     }
 
-    /// Connects to an address, for a call that finds out the node's cluster by itself.
+    /// Connects to `address` without checking the node's cluster, for calls that verify the cluster themselves.
     pub(crate) async fn unchecked(&self, address: &str) -> Result<Channel, NotConnected> {
         self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::Yes).await
     }
@@ -162,7 +166,7 @@ impl Dialer {
         on_data: Option<OnData>,
         reconnect: Reconnect,
     ) -> Result<Channel, NotConnected> {
-        // The given addresses were checked at the start, but the map may name others.
+        // The seed addresses were checked at startup, but the shard map may contain other addresses.
         if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
             return Err(NotConnected::Denied(NEEDS_TLS.to_owned()));
         }
@@ -185,29 +189,31 @@ impl Dialer {
         timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.timeout_error()))
     }
 
-    /// The error for a node that does not answer in time.
+    /// Returns the error for a node that doesn't respond within the connect timeout.
     pub(crate) fn timeout_error(&self) -> NotConnected {
         NotConnected::Unreachable(format!("no answer within {:?}", self.timeout))
     }
 }
 
-/// Why an address gave no answer within this time.
+/// Returns a human-readable explanation of why `address` didn't respond within `waited`.
 pub(crate) async fn explain_timeout(address: &str, waited: Duration) -> String {
     unresolved(address).await.unwrap_or_else(|| format!("no answer within {waited:?}"))
 }
 
-/// A reason for people, if the resolver is still busy with the address. Its lookup goes on, and serves the next attempt.
+/// Returns a human-readable explanation if the DNS lookup for `address` is still pending. The lookup keeps running, and
+/// the next connection attempt uses its result.
 pub(crate) async fn unresolved(address: &str) -> Option<String> {
     let is_busy = timeout(RESOLVED_WAIT, transport::resolve(address)).await.is_err();
     is_busy.then(|| "its name is not resolved yet; check this machine's name servers".to_owned())
 }
 
-/// The error for a node of another cluster.
+/// Returns the error for a node that belongs to a different cluster.
 pub(crate) fn wrong_cluster_error(found: ClusterId, expected: ClusterId) -> NotConnected {
     NotConnected::Unreachable(format!("it belongs to another cluster ({found}, not {expected})"))
 }
 
-/// Reads the certificates again. Their files may be in the middle of being replaced.
+/// Reloads the TLS certificates. Falls back to the last good configuration on failure, since the files may be in the
+/// middle of being replaced.
 async fn reload_tls(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
     let loaded = spawn_blocking(move || tls.load()).await.unwrap_or_else(|error| Err(error.to_string()));
     let mut last = lock(last);

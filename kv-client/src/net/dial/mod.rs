@@ -1,4 +1,4 @@
-//! Opens the connections of a client, with its certificates and its token.
+//! Opens the client's connections, using its TLS certificates and authentication token.
 
 pub(crate) mod credential;
 pub(crate) mod dialer;

@@ -1,4 +1,4 @@
-//! The nodes that a client asks first, and how it proves who it is.
+//! Connection settings: the seed nodes that a client contacts first, and the credentials it authenticates with.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use kv_core::types::ClusterId;
 use super::tls::Tls;
 use crate::model::types::Secret;
 
-/// Time to connect to a node, if not set otherwise.
+/// Default timeout for connecting to a node.
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
-/// The settings of a client's connections.
+/// The settings for a client's connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// The addresses that the application gave.
+    /// The seed addresses supplied by the application.
     pub(crate) endpoints: Vec<String>,
-    /// The cluster that they must belong to.
+    /// The id of the cluster that the endpoints must belong to, if specified.
     pub(crate) cluster: Option<ClusterId>,
-    /// The zone whose nodes are asked first, where any replica may answer.
+    /// The zone whose nodes are preferred for reads that any replica can serve.
     pub(crate) zone: Option<String>,
     pub(crate) connect_timeout: Duration,
     pub(crate) tls: Option<Tls>,
     pub(crate) token: Option<Secret>,
-    /// The user whose token it must be.
+    /// The user that the token must belong to, if specified.
     pub(crate) user: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The certificates of a client.
+//! TLS configuration for the client.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -6,10 +6,11 @@ use rustls::ClientConfig;
 
 use crate::net::transport::{self, pem::Pem};
 
-/// The authorities that a client trusts, and its own certificate. All are in the PEM format.
+/// A client's TLS configuration: the certificate authorities that it trusts, and optionally its own certificate. All
+/// are in PEM format.
 ///
-/// The client reads files again for each new connection, so they can be replaced while it runs. While they can't be
-/// used, it goes on with those that it read last.
+/// Files are reloaded for each new connection, so they can be rotated while the client is running. If they can't be
+/// loaded, the client keeps using the last version that it loaded successfully.
 ///
 /// ```no_run
 /// # async fn example() -> kv_client::Result<()> {
@@ -24,7 +25,7 @@ use crate::net::transport::{self, pem::Pem};
 #[must_use]
 pub struct Tls {
     authorities: Source,
-    /// The certificate and its key.
+    /// The client certificate and its private key, if any.
     own: Option<(Source, Source)>,
 }
 
@@ -35,23 +36,24 @@ enum Source {
 }
 
 impl Tls {
-    /// Trusts the authorities in this file, and no others.
+    /// Creates a configuration that trusts only the certificate authorities in the given PEM file.
     pub fn new(authorities: impl Into<PathBuf>) -> Self {
         Self { authorities: Source::File(authorities.into()), own: None }
     }
 
-    /// Trusts the authorities in this text, and no others.
+    /// Creates a configuration that trusts only the certificate authorities in the given PEM data.
     pub fn from_pem(authorities: impl Into<Vec<u8>>) -> Self {
         Self { authorities: Source::Memory(Pem::new("the authority", authorities.into())), own: None }
     }
 
-    /// Shows the certificate in this file to the nodes. Both files may be the same.
+    /// Sets the files of the client certificate to present to nodes and of its private key. Both paths may refer to the
+    /// same file.
     pub fn certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.own = Some((Source::File(certificate.into()), Source::File(key.into())));
         self
     }
 
-    /// Shows the certificate in this text to the nodes.
+    /// Sets the client certificate to present to nodes, and its private key, from PEM data.
     pub fn certificate_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         let certificate = Pem::new("the certificate", certificate.into());
         let key = Pem::new("the key", key.into());
@@ -59,7 +61,7 @@ impl Tls {
         self
     }
 
-    /// Reads the files.
+    /// Reads the certificates and builds a rustls client configuration from them.
     pub(crate) fn load(&self) -> Result<Arc<ClientConfig>, String> {
         let own = self.own.as_ref().map(|(certificate, key)| certificate.read()?.with_key(&key.read()?));
         Ok(transport::client_config(self.authorities.read()?.authorities()?, own.transpose()?))

@@ -1,7 +1,7 @@
-//! The call `Kv.Batch`, with a codec for many short operations.
+//! The `Kv.Batch` call, with a codec that is optimized for many small operations.
 //!
-//! prost writes tags and numbers byte by byte, and in tonic's buffer each byte costs a call of `memcpy`. So a short
-//! operation is encoded into a vector, and copied from there in one piece. The bytes on the wire are the same.
+//! prost writes tags and varints one byte at a time, and in tonic's buffer each byte costs a `memcpy` call. Small
+//! operations are therefore encoded into a `Vec` first and then copied in one piece. The wire format is unchanged.
 
 use bytes::{Buf, BufMut};
 use kv_proto::{
@@ -23,15 +23,16 @@ use tonic::{
 use super::outgoing::Outgoing;
 use crate::net::convert::estimated_bytes;
 
-/// A longer operation is encoded in place, since its second copy would cost more than it saves.
+/// Maximum size of an operation that is encoded through the scratch buffer. Larger operations are encoded in place,
+/// since the extra copy would cost more than it saves.
 const SMALL_OP_BYTES_MAX: usize = 4_096;
 
-/// The tag of the field `batch`, in the messages of both directions.
+/// The protobuf tag of the `batch` field, which is the same in request and response messages.
 const BATCH_TAG: u8 = 0x12;
-/// The tag of `BatchRequest.ops`.
+/// The protobuf tag of the `BatchRequest.ops` field.
 const OP_TAG: u8 = 0x0a;
 
-/// Opens a batch stream.
+/// Opens a `Kv.Batch` stream on `channel`.
 pub(super) async fn open_batch(
     channel: Channel,
     request: Request<Outgoing>,
@@ -97,7 +98,8 @@ impl Encoder for BatchEncoder {
     }
 }
 
-/// Makes room for as many results as the last batch had, since a growing list would copy them all.
+/// Decodes batch responses. It preallocates the result vector based on the size of the previous batch, because growing
+/// the vector would copy every result.
 #[derive(Default)]
 struct BatchDecoder {
     last_results: usize,

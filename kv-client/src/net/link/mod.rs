@@ -1,13 +1,13 @@
-//! A link: one batch stream to one node. Several links may share a connection.
+//! A link is one batch stream to one node. Several links may share a connection.
 //!
-//! Callers put operations into a queue ([`Link::call`]). When the transport can take another message, the sending side
-//! of the stream (`outgoing`) takes all operations that have queued, so that those of concurrent callers share a
-//! message. Sync writes of many callers are also held back until the node has sent something (`pacing`). The link's
-//! task reads the results and completes the callers (`task`), and a second one ends the waits that take too long. So
-//! each operation ends without the help of its caller.
+//! Callers enqueue operations with [`Link::call`]. Whenever the transport can accept another message, the sending side
+//! of the stream (`outgoing`) drains the queue, so operations from concurrent callers are batched into one message.
+//! Under high concurrency, sync writes are also held back until the node sends something (`pacing`). The link's task
+//! reads the results and completes the calls (`task`), and a second task handles timeouts. Every operation therefore
+//! finishes without its caller having to drive it.
 //!
-//! A link never sends an operation twice and never sends it to another node. It reports whether the operation may have
-//! left, and the caller decides. A link connects when there is something to send, not before.
+//! A link never resends an operation or sends it to another node. It reports whether the operation may have been sent,
+//! and the caller decides what to do. Links connect lazily, when there is something to send.
 
 mod codec;
 mod outgoing;
@@ -36,43 +36,48 @@ use shared::Shared;
 pub(crate) use streams::{StreamOrdinal, Streams};
 pub(crate) use task::Connection;
 
-/// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
+/// Maximum number of operations queued on one link, excluding those already sent. Further operations are rejected as
+/// overloaded.
 pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
 
-/// Milliseconds after which an operation that a full queue held back is worth sending again.
+/// Suggested retry delay, in milliseconds, for an operation that was not sent because the link's queue was full or
+/// congested.
 pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 
-/// A node that has sent nothing for so long may be frozen.
+/// How long a node may send nothing at all before it is suspected of being frozen.
 const SILENCE_TIMEOUT: Duration = Duration::from_micros(SILENCE_TIMEOUT_MICROS);
-/// The time that a node gets for its answer after a slow transfer.
+/// Time that a node is given to respond after a slow transfer last made progress.
 const RESPONSE_GRACE: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
-/// Callers keep their link, so only this can close it under them.
+/// The error message for operations on a closed link. Callers keep their link alive, so it can only be closed under
+/// them when its runtime stops.
 const CLOSED: &str = "the Tokio runtime of the client's connections has stopped";
 
-/// How long a caller waits for its result.
+/// Determines how long a caller waits for an operation's result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseTimeout {
     began: Instant,
     until: Instant,
-    /// The limit up to which slow transfers put `until` off.
+    /// The latest time to which slow transfers can extend the `until` deadline.
     until_max: Instant,
     ends_at_silence: bool,
 }
 
 impl ResponseTimeout {
-    /// Waits from `now` to `until`. With `ends_at_silence` the wait also ends when the node has sent nothing at all
-    /// for half a second of it.
+    /// Creates a timeout that starts at `now` and expires at `until`. If `ends_at_silence` is set, it expires early
+    /// when the node sends nothing at all for half a second during the wait.
     pub(crate) fn new(now: Instant, until: Instant, ends_at_silence: bool) -> Self {
         Self { began: now, until, until_max: until, ends_at_silence }
     }
 
-    /// Waits longer while a slow transfer is under way, up to `until_max`. A second attempt would only queue behind it.
+    /// Allows the timeout to be extended, up to `until_max`, while a slow transfer is in progress. A retry would only
+    /// queue behind that transfer.
     pub(crate) fn extend_during_transfers(self, until_max: Instant) -> Self {
         Self { until_max, ..self }
     }
 
-    /// The end of the wait unless more comes from the node, and whether that end is due to silence.
+    /// Returns when the timeout expires if nothing more arrives from the node, and whether it would expire because the
+    /// node is unresponsive.
     fn end(self, last_contact: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
         let mut until = self.until;
         if let Some(progress_at) = progress_at {
@@ -84,64 +89,66 @@ impl ResponseTimeout {
     }
 }
 
-/// The user of a link, which tells it about the cluster and is told what the link learns.
+/// The owner of a link. It supplies the link with the cluster's identity, and receives callbacks for shard maps and
+/// stream events.
 pub(crate) trait Host: Send + Sync + 'static {
-    /// The cluster that the node must belong to, and the version of the known map.
+    /// Returns the id of the cluster that the node must belong to, and the version of the host's current shard map.
     fn known(&self) -> (ClusterId, u64);
-    /// Called when a node has sent its map.
+    /// Called when a node sends its shard map.
     fn take_map(&self, map: v1::ShardMap);
-    /// Called when any message has come from the node, even if no caller waits for it any more.
+    /// Called for every message received from the node, even if no caller is waiting for it any more.
     fn on_message(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.
     fn stream_opened(&self, _stream: StreamOrdinal) {}
-    /// Called at the end of a stream, whose last message came when `alive_at` was the newest.
+    /// Called when a stream closes. `alive_at` is the stream that was newest when the closed stream received its last
+    /// message.
     fn stream_ended(&self, _stream: StreamOrdinal, _alive_at: StreamOrdinal) {}
 }
 
-/// Why a call on a link has no result.
+/// The reason why a call on a link produced no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LinkError {
-    /// The operation was not sent.
+    /// The operation was not sent, because the link could not connect, lost its stream or was closed.
     NotSent(Arc<str>),
-    /// The stream broke before the result came. The operation may have reached the node.
+    /// The stream broke before the result arrived. The operation may have reached the node.
     Broken(Arc<str>),
-    /// The caller lacks the right. The operation was not run.
+    /// The caller doesn't have the required permission. The operation was not executed.
     Denied(Arc<str>),
-    /// The node denies the stream to this caller. The operation was not sent.
+    /// The node denied this client access when it opened the stream. The operation was not sent.
     StreamDenied(Arc<str>),
-    /// The queue is full. The operation was not sent.
+    /// The link's queue is full. The operation was not sent.
     Full,
-    /// The time was up. The operation may have reached the node.
+    /// The operation timed out after it was sent, and may have reached the node.
     TimedOut,
-    /// The time was up while the operation was still in the queue. It was not sent.
+    /// The operation timed out while it was still queued, and was not sent.
     Congested,
-    /// The node has sent nothing for a while, so the caller should ask another.
+    /// The node has sent nothing for a while, so the caller should try another node.
     Unresponsive {
         /// Whether the operation may have reached the node.
         was_sent: bool,
     },
-    /// The stream is newer than the caller allows. The operation was not sent.
+    /// The stream is newer than the operation's `streams_max` allows. The operation was not sent.
     NewStream,
 }
 
-/// A node's result for an operation, or the reason why there is none.
+/// A node's result for an operation, or the reason why none was received.
 pub(crate) type LinkResult = Result<Option<v1::result::Result>, LinkError>;
 
 /// An operation that has not been sent yet.
 pub(crate) struct PendingOp {
-    /// Only a member names a user.
+    /// The user on whose behalf the operation is forwarded. Only cluster members set this.
     pub(crate) user: UserId,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) operation: v1::op::Operation,
-    /// The deadline that the node is told.
+    /// The deadline that is passed to the node.
     pub(crate) deadline: Instant,
-    /// The newest stream on which it may be sent.
+    /// The newest stream on which the operation may be sent without revalidating its fencing tokens.
     pub(crate) streams_max: StreamOrdinal,
 }
 
 impl PendingOp {
-    /// An operation for any stream.
+    /// Creates an operation that may be sent on any stream.
     pub(crate) fn new(
         user: UserId,
         (shard, epoch): (ShardId, Epoch),
@@ -152,23 +159,24 @@ impl PendingOp {
     }
 }
 
-/// A caller that acts on its result within the link's task. The link calls one method once, and holds no lock meanwhile.
+/// A callback that handles an operation's result directly on the link's task. The link calls exactly one of the
+/// methods, once, without holding any lock.
 pub(crate) trait Caller: Send + Sync {
-    /// Takes the node's result.
+    /// Called with the node's result for the operation.
     fn on_response(&self, result: Option<v1::result::Result>);
-    /// Learns why the node at this address gave no result.
+    /// Called when the operation failed without a result from the node at `address`.
     fn on_failure(&self, failure: LinkError, address: &str);
 }
 
-/// The receiver of an operation's result.
+/// Where a link delivers an operation's result: a channel or a callback.
 pub(crate) enum Reply {
     Channel(oneshot::Sender<LinkResult>),
     Caller(Arc<dyn Caller>),
 }
 
-/// One stream to one node.
+/// A batch stream to one node, with its queue of pending operations.
 pub(crate) struct Link {
-    /// `None` if the link shares its connection with no other.
+    /// The connection shared with other links, or `None` if this link has a dedicated connection.
     connection: Option<Connection>,
     shared: Arc<Shared>,
     runtime: runtime::Id,
@@ -177,9 +185,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Makes a link to the node at this address. It connects when there is something to send.
+    /// Creates a link to the node at `address`. The link connects lazily, when there is something to send.
     ///
-    /// Its tasks live on `runtime` until the link is dropped.
+    /// Its tasks run on `runtime` until the link is dropped.
     pub(crate) fn open(
         runtime: &Handle,
         node: NodeId,
@@ -204,37 +212,39 @@ impl Link {
         Self { connection, shared, runtime: runtime.id(), task, timer }
     }
 
-    /// The address of the node.
+    /// Returns the address of the link's node.
     pub(crate) fn address(&self) -> &str {
         &self.shared.address
     }
 
-    /// The connection, for a further link to the same address.
+    /// Returns the link's shared connection, if any, so that another link to the same address can reuse it.
     pub(crate) fn connection(&self) -> Option<Connection> {
         self.connection.clone()
     }
 
-    /// The number of operations that the node takes on one stream. Further ones stay in the queue.
+    /// Returns the maximum number of in-flight operations that the node allows on one stream. Further operations stay
+    /// in the queue.
     pub(crate) fn capacity(&self) -> usize {
         self.shared.capacity()
     }
 
-    /// The number of queued and unanswered operations, including sent ones whose callers are gone.
+    /// Returns the number of queued and in-flight operations, including sent operations whose callers are no longer
+    /// waiting.
     pub(crate) fn load(&self) -> usize {
         self.shared.load()
     }
 
-    /// Whether its runtime has ended.
+    /// Returns whether the link's task has exited, as it does when its runtime shuts down.
     pub(crate) fn has_ended(&self) -> bool {
         self.task.is_finished()
     }
 
     /// Sends one operation and waits for its result.
     ///
-    /// Dropping the future takes the operation out of the queue, if it is still there.
+    /// Dropping the future removes the operation from the queue if it has not been sent yet.
     ///
     /// # Errors
-    /// If there is no result; the error says whether the operation may have reached the node.
+    /// Fails if no result is received. The error indicates whether the operation may have reached the node.
     pub(crate) async fn call(self: &Arc<Self>, pending: PendingOp, timeout: ResponseTimeout) -> LinkResult {
         let (reply, mut result) = oneshot::channel();
         let mut ticket = Arc::clone(self).send(pending, timeout, Reply::Channel(reply), Handle::current().id());
@@ -250,7 +260,8 @@ impl Link {
         result.await.unwrap_or_else(|_| Err(LinkError::Broken(CLOSED.into())))
     }
 
-    /// Sends one operation for a caller in this runtime. `reply` gets one result, unless the ticket is dropped before.
+    /// Enqueues an operation for a caller that runs on `runtime`. `reply` receives exactly one result, unless the
+    /// returned ticket is dropped first.
     #[inline]
     pub(crate) fn send(
         self: Arc<Self>,
@@ -264,7 +275,7 @@ impl Link {
         Ticket { link: self, key, timer }
     }
 
-    /// Fails all operations, also later ones.
+    /// Closes the link, failing all pending and future operations.
     pub(crate) fn close(&self) {
         self.task.abort();
         self.timer.abort();
@@ -278,24 +289,25 @@ impl Drop for Link {
     }
 }
 
-/// Shows no operations, since they hold the values of all callers.
+/// Omits the queued operations, since they contain every caller's values.
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link").field("address", &self.address()).finish_non_exhaustive()
     }
 }
 
-/// An operation on a link. Dropping the ticket withdraws the operation.
+/// A handle to an operation that was enqueued on a link. Dropping the ticket withdraws the operation.
 pub(crate) struct Ticket {
     link: Arc<Link>,
-    /// `None` once the link is known to have completed the operation.
+    /// The operation's slot on the link, or `None` once the link is known to have completed the operation.
     key: Option<DefaultKey>,
-    /// A caller in another runtime keeps the time too, since the link's runtime may not be running.
+    /// The caller's own timer, if the caller is on a different runtime than the link. The link's timer is not enough in
+    /// that case, because its runtime may not be running.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Ticket {
-    /// Fails the operation if it is late. Call this in each poll that finds no result.
+    /// Fails the operation if its timeout has expired. Call this from every poll that finds no result yet.
     pub(crate) fn poll_timeout(&mut self, context: &mut Context<'_>) {
         while let Some(timer) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()
@@ -305,7 +317,7 @@ impl Ticket {
         }
     }
 
-    /// Notes that the operation's [`Reply`] has its result, so that nothing is left to withdraw.
+    /// Records that the operation's [`Reply`] received its result, so there is nothing to withdraw on drop.
     pub(crate) fn completed(&mut self) {
         self.key = None;
     }
@@ -319,7 +331,8 @@ impl Drop for Ticket {
     }
 }
 
-/// Whether the operation waits for the disks of a majority. Then a short delay to fill the message costs it little.
+/// Returns whether the operation is a write that waits for an fsync on a quorum. For such writes, a short batching
+/// delay adds comparatively little latency.
 fn is_sync_write(operation: &v1::op::Operation) -> bool {
     let durability = match operation {
         v1::op::Operation::Put(put) => put.durability,

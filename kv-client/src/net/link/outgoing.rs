@@ -1,6 +1,6 @@
-//! The sending side of a batch stream. The transport pulls: each time it can take a message, and one may leave, it gets
-//! all operations that have queued since the last one. So messages grow under load, and without load no operation
-//! waits.
+//! The sending side of a batch stream. It is pull-based: whenever the transport can accept a message and pacing allows
+//! one, it takes all operations that were queued since the previous message. Batches therefore grow under load, while
+//! on an idle link operations are sent immediately.
 
 use std::{
     pin::Pin,
@@ -14,17 +14,18 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::shared::{Next, Shared};
 
-/// The messages of one stream: Hello, followed by batches. It ends when the link has begun a newer stream or is closed.
+/// The outgoing messages of one stream: a `Hello`, followed by batches. It terminates when the link starts a newer
+/// stream or is closed.
 pub(super) struct Outgoing {
     hello: Option<v1::Hello>,
     stream: u64,
     shared: Arc<Shared>,
-    /// Fires when a message has been held back for long enough.
+    /// Timer that fires when a message held back for batching is due to be sent.
     alarm: Pin<Box<Sleep>>,
 }
 
 impl Outgoing {
-    /// The messages of the stream with this number. Must be called within a Tokio runtime.
+    /// Creates the sending side of the link's stream number `stream`. Must be called within a Tokio runtime.
     pub(super) fn new(hello: v1::Hello, stream: u64, shared: Arc<Shared>) -> Self {
         Self { hello: Some(hello), stream, shared, alarm: Box::pin(sleep_until(Instant::now())) }
     }
@@ -74,7 +75,7 @@ mod tests {
         *,
     };
 
-    /// A stream that was welcomed, with its Hello already taken.
+    /// Creates a stream that has completed its handshake, with the `Hello` message already consumed.
     async fn welcomed() -> (Arc<Shared>, Outgoing) {
         let shared = Arc::new(Shared::new(String::new(), RuntimeFlavor::CurrentThread));
         shared.begin(1);
@@ -86,7 +87,7 @@ mod tests {
 
     type Caller = oneshot::Receiver<LinkResult>;
 
-    /// Sends enough operations for the next ones to be held back.
+    /// Sends enough operations that pacing holds back subsequent ones.
     async fn fill_pipeline(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
         let callers = (0..=OUTSTANDING_HELD_MIN as u64).map(|shard| ask(shared, shard)).collect();
         (callers, ops(outgoing.next().await))

@@ -1,55 +1,54 @@
-//! Decides when the next message of a link may leave.
+//! Decides when a link may send its next message.
 //!
-//! Sync writes are held back to fill messages, as TCP holds back small segments (RFC 896, Nagle's algorithm). After a
-//! message, the next one leaves when the node has sent something, when fewer than [`OUTSTANDING_HELD_MIN`] operations
-//! are outstanding, or when it has been held for [`HELD_MAX`]. So a few callers never wait. Of many concurrent callers,
-//! those that are completed by one answer send their next writes together, and the node handles the same writes in
-//! fewer and larger messages, turns and syncs.
+//! Sync writes are held back to fill messages, much as TCP holds back small segments (Nagle's algorithm, RFC 896).
+//! After a message is sent, the next one is held until the node sends something, fewer than [`OUTSTANDING_HELD_MIN`]
+//! operations are in flight, or [`HELD_MAX`] has elapsed. At low concurrency, callers therefore never wait. At high
+//! concurrency, the callers that are completed by one response send their next writes together, so the node handles the
+//! same writes with fewer and larger messages, event loop turns and fsyncs.
 //!
-//! Reads and async writes are not held back, and any held operations leave with them. They cost no sync, and their
-//! answers take hardly longer than the round trip. A write that leaves its durability to the cluster counts as sync,
-//! since a link does not know the cluster's default.
+//! Reads and async writes are never held back, and they flush any held operations. They need no fsync, so their latency
+//! is little more than a round trip. A write that uses the cluster's default durability is treated as sync, because the
+//! link doesn't know the default.
 //!
-//! On a runtime with several threads nothing is held back. There the sender runs before the callers that an answer has
-//! just completed, so that groups of callers alternate and messages become smaller: 256 concurrent puts lost a fifth of
-//! their throughput. A sender that first yields to all runnable tasks, once after each answer, still loses a tenth with
+//! Pacing is disabled on multi-threaded runtimes. There, the sender runs before the callers that a response just
+//! completed, so groups of callers alternate and messages get smaller: with 256 concurrent puts, pacing reduced
+//! throughput by a fifth. Even a sender that yields to all runnable tasks once after each response loses a tenth with
 //! 64 concurrent puts.
 //!
-//! This module does not know the content of messages, and gets the time from its caller.
+//! This module doesn't inspect messages, and takes the current time from its caller.
 
 use std::time::Duration;
 
 use tokio::{runtime::RuntimeFlavor, time::Instant};
 
-/// Longest time for which a message is held, before rounding by the runtime's timer. That has a resolution of one
-/// millisecond, which makes it two milliseconds mostly, and always less than three. This bounds a caller's wait however
-/// far away the node is.
+/// Maximum time for which a message is held back. The runtime's timer has a resolution of 1 ms, so the actual delay is
+/// usually 2 ms and always less than 3 ms. This bounds the added latency regardless of the round-trip time to the node.
 pub(super) const HELD_MAX: Duration = Duration::from_millis(1);
 
-/// Nothing is held while fewer operations than this are outstanding on a link: there would be little to gain, and each
-/// caller would wait longer than necessary. Eight concurrent puts on three links lost a tenth of their throughput by
-/// it.
+/// Minimum number of in-flight operations on a link before messages are held back. Below this, batching gains little
+/// and only adds latency: holding messages cost eight concurrent puts over three links a tenth of their throughput.
 pub(super) const OUTSTANDING_HELD_MIN: usize = 8;
 
-/// The messages that a link has sent and received, as far as they matter for the next one.
+/// Tracks a link's recent sends and receives to decide whether its next message is held back for batching.
 #[derive(Debug)]
 pub(super) struct Pacing {
-    /// Whether messages are ever held.
+    /// Whether pacing is enabled. If not, messages are never held back.
     is_on: bool,
-    /// Whether a message has left and nothing has come from the node since.
+    /// Whether a message was sent and nothing has been received from the node since.
     is_ahead: bool,
-    /// The time until which the next message is held, if it is.
+    /// The time until which the next message is held back, or `None` if no message is being held.
     held_until: Option<Instant>,
 }
 
 impl Pacing {
-    /// The state of a new link on a runtime of this kind.
+    /// Creates the pacing state for a new link. Pacing is only enabled on a current-thread runtime.
     pub(super) fn new(flavor: RuntimeFlavor) -> Self {
         Self { is_on: flavor == RuntimeFlavor::CurrentThread, is_ahead: false, held_until: None }
     }
 
-    /// The time until which the next message must wait, with this number of operations outstanding; `None` if it may
-    /// leave. Must only be called when there is something to send, or a message is held.
+    /// Returns the time until which the next message must be held back, or `None` if it may be sent now. `outstanding`
+    /// is the number of in-flight operations. Must only be called when there is something to send or a message is
+    /// already being held.
     pub(super) fn hold(&mut self, now: Instant, outstanding: usize) -> Option<Instant> {
         let until = self.held_until.take().unwrap_or(now + HELD_MAX);
         if self.is_ahead && outstanding >= OUTSTANDING_HELD_MIN && now < until {
@@ -58,17 +57,19 @@ impl Pacing {
         self.held_until
     }
 
-    /// Whether a message is held. New operations then join it, and the sender need not be woken.
+    /// Returns whether a message is being held back. If so, new operations join that message, and the sender doesn't
+    /// need to be woken.
     pub(super) fn is_holding(&self) -> bool {
         self.held_until.is_some()
     }
 
-    /// Records that a message has left. After a full message the next one is not held.
+    /// Records that a message was sent. If it was full, the next message is not held back.
     pub(super) fn sent(&mut self, was_full: bool) {
         *self = Self { is_ahead: self.is_on && !was_full, held_until: None, ..*self };
     }
 
-    /// Lets the next message leave: the node has sent something, or a new stream has begun.
+    /// Allows the next message to be sent immediately, for example because the node sent something or a new stream
+    /// started.
     pub(super) fn release(&mut self) {
         *self = Self { is_ahead: false, held_until: None, ..*self };
     }

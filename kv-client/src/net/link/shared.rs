@@ -1,7 +1,8 @@
-//! The state that a link's callers, its task and the sending side of its stream share: the queue, and the callers that
-//! wait for answers.
+//! The state shared by a link's callers, its task and the sending side of its stream: the operation queue and the
+//! callers that are waiting for responses.
 //!
-//! Invariant: an operation is sent, withdrawn and failed under one lock. So one that is reported as not sent never leaves.
+//! Invariant: operations are sent, withdrawn and failed under the same lock, so an operation that is reported as not
+//! sent is never sent.
 
 use std::{
     collections::VecDeque,
@@ -27,85 +28,88 @@ use super::{
 };
 use crate::{model::poison::lock, net::convert::estimated_bytes};
 
-/// A search for late waits looks at all operations. It then rests a millisecond for each so many of them, so that the
-/// searches of a full queue take little CPU. Its waits then end up to 32 ms late.
+/// Throttles the timeout scan, which visits every operation on the link. After a scan, the timer task sleeps for 1 ms
+/// per this many operations, so that scanning a full queue uses little CPU. With a full queue, timeouts fire up to 32
+/// ms late.
 const OPERATIONS_PER_REST_MS: usize = 2_048;
 
-/// A message that has been arriving for this time is a slow transfer.
+/// How long a message must have been arriving before it counts as a slow transfer.
 const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
-/// An operation that is queued, or sent and not answered yet.
+/// The state of an operation that is either queued or in flight.
 struct Slot {
-    /// Its [number](Queued::number) in the queue; `None` once it is sent.
+    /// The operation's [sequence number](Queued::number) in the queue, or `None` once it is sent.
     queued: Option<u64>,
-    /// `None` once nobody waits. A sent operation stays until its answer, since it counts against the node's limit.
+    /// Where to deliver the result, or `None` once the caller stops waiting. A sent operation keeps its slot until the
+    /// response arrives, since it still counts against the node's in-flight limit.
     reply: Option<Reply>,
     timeout: ResponseTimeout,
 }
 
-/// A place in the queue. The message is here and not in its slot, which is moved more often.
+/// An entry in a link's send queue. The operation's payload is stored here rather than in its `Slot`, because slots are
+/// moved more often.
 struct Queued {
-    /// It rises along the queue.
+    /// Sequence number that increases from the front of the queue to the back.
     number: u64,
     key: DefaultKey,
-    /// `None` if it was withdrawn.
+    /// The operation to send, or `None` if it was withdrawn.
     pending: Option<PendingOp>,
 }
 
-/// The next step of a stream's sending side.
+/// What the sending side of a stream should do next.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// Send this batch.
+    /// Send this batch to the node.
     Batch(v1::BatchRequest),
-    /// Ask again at this time, or when woken before.
+    /// Poll again at this time, or earlier if woken.
     At(Instant),
-    /// Ask again when woken.
+    /// Nothing can be sent now. Poll again when woken.
     Wait,
-    /// End: the link has begun a newer stream, or is closed.
+    /// Terminate the stream, because the link started a newer stream or was closed.
     End,
 }
 
-/// The shared part of a link.
+/// The state of a link that is shared by its callers, its tasks and the sending side of its stream.
 pub(super) struct Shared {
     pub(super) address: String,
     state: Mutex<State>,
-    /// Notified when an operation enters the queue while no stream is open.
+    /// Notified when an operation is enqueued while no stream is open.
     demand: Notify,
-    /// Notified when `check_at` has become earlier.
+    /// Wakes the timeout task when `check_at` moves to an earlier time.
     timer_wakeup: Notify,
 }
 
 struct State {
-    /// The number of the newest stream. Older ones must take no operations.
+    /// The number of the link's newest stream. Older streams must not take operations from the queue.
     stream: u64,
-    /// Its place among all streams, from Welcome on.
+    /// The current stream's position among all streams opened by this process. Set when `Welcome` is received.
     ordinal: StreamOrdinal,
-    /// Most operations that may be outstanding on it; `None` before Welcome.
+    /// Maximum number of in-flight operations on the current stream, or `None` until `Welcome` is received.
     outstanding_max: Option<usize>,
-    /// An operation's id on the stream is its key here. Keys have a version, so that a repeated answer finds no later
-    /// caller.
+    /// All queued and in-flight operations. An operation's key in this map is also its id on the stream. Keys are
+    /// versioned, so a duplicate response can't complete a later operation that reuses the slot.
     slots: DenseSlotMap<DefaultKey, Slot>,
-    /// The operations to send, oldest first. Some may have been withdrawn since.
+    /// The operations waiting to be sent, oldest first. May include entries that were withdrawn.
     queue: VecDeque<Queued>,
-    /// The number of slots that were sent.
+    /// Number of operations that were sent and are awaiting a response.
     outstanding: usize,
-    /// No wait ends before this time. `None` if nobody waits.
+    /// When to next check for timeouts, or `None` if no caller is waiting. No operation times out before this time.
     check_at: Option<Instant>,
     pacing: Pacing,
-    /// The time of the node's last message.
+    /// When data was last received from the node.
     last_contact: Option<Instant>,
-    /// The time at which a slow transfer last made progress, in either direction.
+    /// When a slow transfer in either direction last made progress.
     progress_at: Option<Instant>,
-    /// The time at which the node's next message began to arrive.
+    /// When the first part of the currently incoming message arrived.
     first_part_at: Option<Instant>,
-    /// The waker of the sending side, if it waits.
+    /// The waker of the stream's sending side, if it is waiting.
     sender: Option<Waker>,
     /// Whether the link has been closed.
     closed: bool,
 }
 
 impl Shared {
-    /// The state of a link on a runtime of this kind, before its first stream.
+    /// Creates the state for a link that has no stream yet. `flavor` is the kind of runtime that the link runs on.
     pub(super) fn new(address: String, flavor: RuntimeFlavor) -> Self {
         let state = State {
             stream: 0,
@@ -125,7 +129,8 @@ impl Shared {
         Self { address, state: Mutex::new(state), demand: Notify::new(), timer_wakeup: Notify::new() }
     }
 
-    /// Puts an operation into the queue and returns its key. Without room, it fails the operation at once.
+    /// Enqueues an operation and returns its key. If the queue is full or the link is closed, fails the operation
+    /// immediately and returns `None`.
     pub(super) fn push(&self, pending: PendingOp, timeout: ResponseTimeout, reply: Reply) -> Option<DefaultKey> {
         let (end, _) = timeout.end(None, None);
         let mut state = self.lock();
@@ -136,7 +141,7 @@ impl Shared {
             return None;
         }
 
-        // A read or an async write must not wait, and takes the held operations with it.
+        // Reads and async writes must not be delayed, and they flush any held operations.
         if !is_sync_write(&pending.operation) {
             state.pacing.release();
         }
@@ -144,14 +149,15 @@ impl Shared {
         let key = state.slots.insert(Slot { queued: Some(number), reply: Some(reply), timeout });
         state.queue.push_back(Queued { number, key, pending: Some(pending) });
 
-        // The timer is mostly set for an earlier operation, and then need not be touched.
+        // The timer is usually already set for an earlier operation, in which case it doesn't need updating.
         let is_earliest = state.check_at.is_none_or(|check_at| end < check_at);
         if is_earliest {
             state.check_at = Some(end);
         }
 
         let connected = state.outstanding_max.is_some();
-        // A held message leaves by its timer or with the node's next answer, so the sender needs no wake-up for it.
+        // A held message is sent when its timer fires or the node's next response arrives, so there is no need to wake
+        // the sender.
         if state.pacing.is_holding() {
             drop(state);
         } else {
@@ -166,12 +172,12 @@ impl Shared {
         Some(key)
     }
 
-    /// Forgets an operation's caller, and the operation too unless it was sent.
+    /// Detaches the caller from an operation, and removes the operation if it has not been sent yet.
     pub(super) fn withdraw(&self, key: DefaultKey) {
         let _dropped_without_the_lock = self.lock().withdraw(key);
     }
 
-    /// Fails each operation whose patience has ended. Runs until it is aborted.
+    /// Fails operations as their timeouts expire. Runs until aborted.
     pub(super) async fn run_timeouts(self: Arc<Self>) {
         loop {
             let Some(check_at) = self.lock().check_at else {
@@ -195,7 +201,8 @@ impl Shared {
         }
     }
 
-    /// Fails one operation if its patience has ended. Otherwise returns the time to check again, if it still waits.
+    /// Fails the operation if its timeout has expired. Otherwise returns when to check again, or `None` if its caller
+    /// is no longer waiting.
     pub(super) fn time_out_if_due(&self, key: DefaultKey, now: Instant) -> Option<Instant> {
         let mut state = self.lock();
         let (end, is_silent) = state.end_of(state.slots.get(key)?)?;
@@ -209,17 +216,18 @@ impl Shared {
         None
     }
 
-    /// Most outstanding operations; before Welcome, the usual limit.
+    /// Returns the maximum number of in-flight operations, or the default limit until the node's `Welcome` is received.
     pub(super) fn capacity(&self) -> usize {
         self.lock().outstanding_max.unwrap_or(OUTSTANDING_MAX)
     }
 
-    /// The number of queued and outstanding operations.
+    /// Returns the number of queued and in-flight operations.
     pub(super) fn load(&self) -> usize {
         self.lock().slots.len()
     }
 
-    /// Records that a part of the node's next message has come.
+    /// Records that part of an incoming message arrived. This counts as progress once the message qualifies as a slow
+    /// transfer.
     pub(super) fn record_partial_message(&self) {
         let now = Instant::now();
         let first_part_at = *self.lock().first_part_at.get_or_insert(now);
@@ -228,21 +236,21 @@ impl Shared {
         }
     }
 
-    /// Records that a further part of a long message has crossed the link.
+    /// Records that a slow transfer of a large message made progress, in either direction.
     pub(super) fn record_progress(&self) {
         let mut state = self.lock();
         state.progress_at = Some(Instant::now());
         state.last_contact = state.progress_at;
     }
 
-    /// Waits until the queue has an operation.
+    /// Waits until the queue is non-empty.
     pub(super) async fn wait_for_demand(&self) {
         while self.lock().queued() == 0 {
             self.demand.notified().await;
         }
     }
 
-    /// Begins a new stream. The sending side of the previous one ends.
+    /// Starts a new stream, which terminates the sending side of the previous one.
     pub(super) fn begin(&self, stream: u64) {
         let mut state = self.lock();
         state.stream = stream;
@@ -250,7 +258,7 @@ impl Shared {
         wake(state);
     }
 
-    /// Records that the node has welcomed the newest stream: operations may be sent on it.
+    /// Records that the node accepted the newest stream with a `Welcome`, so operations may now be sent on it.
     pub(super) fn opened(&self, ordinal: StreamOrdinal, outstanding_max: usize) {
         let mut state = self.lock();
         state.ordinal = ordinal;
@@ -260,14 +268,16 @@ impl Shared {
         wake(state);
     }
 
-    /// The next message of a stream: all operations in the queue that fit into it, once it may leave.
+    /// Returns the next step for a stream's sending side. Once pacing allows, that is a batch of as many queued
+    /// operations as fit into one message.
     pub(super) fn next(&self, stream: u64, now: Instant, context: &Context<'_>) -> Next {
         let mut state = self.lock();
         if state.closed || stream < state.stream {
             return Next::End;
         }
 
-        // A hold must come to its end even if all its operations were withdrawn, or no later one would wake the sender.
+        // A hold must run to completion even if all of its operations were withdrawn. Otherwise later operations would
+        // never wake the sender.
         let outstanding = state.outstanding;
         if (state.queued() > 0 || state.pacing.is_holding())
             && let Some(until) = state.pacing.hold(now, outstanding)
@@ -288,7 +298,7 @@ impl Shared {
         if ops.is_empty() { Next::Wait } else { Next::Batch(v1::BatchRequest { ops }) }
     }
 
-    /// Completes the callers of these results. A result without a waiting caller is dropped.
+    /// Delivers each result to its caller. Results that no caller is waiting for are dropped.
     pub(super) fn complete(&self, mut results: Vec<v1::Result>) {
         let mut state = self.lock();
         let replies: Vec<_> =
@@ -299,7 +309,7 @@ impl Shared {
         let is_something_held = state.queued() > 0;
         drop(state);
 
-        // The callers are completed without the lock, which their next operations need.
+        // Complete the callers without holding the lock, since they need it to enqueue their next operations.
         for (reply, result) in replies.into_iter().zip(&mut results) {
             match (reply, &mut result.result) {
                 (None, _) => {}
@@ -311,18 +321,18 @@ impl Shared {
             }
         }
         if is_something_held {
-            // The sender is woken after the callers. On a runtime with one thread their next operations then leave in
-            // the same message.
+            // Wake the sender after the callers. On a single-threaded runtime, their next operations then go out in the
+            // same message.
             wake(self.lock());
         }
     }
 
-    /// Fails the callers that wait, because the node denies the stream.
+    /// Fails all pending operations because the node denied access to the stream.
     pub(super) fn fail_denied(&self, reason: &str) {
         self.fail_all(reason, LinkError::StreamDenied);
     }
 
-    /// Fails all callers, because the stream broke or could not be opened.
+    /// Fails all pending operations because the stream broke or could not be opened.
     pub(super) fn fail_broken(&self, reason: &str) {
         self.fail_all(reason, LinkError::NotSent);
     }
@@ -344,7 +354,7 @@ impl Shared {
         state.outstanding = 0;
         wake(state);
 
-        // Only operations that have left the queue may have reached the node. The others certainly had no effect.
+        // Only operations that left the queue may have reached the node. Those still queued definitely had no effect.
         for reply in sent {
             self.fail(reply, LinkError::Broken(reason.clone()));
         }
@@ -353,17 +363,17 @@ impl Shared {
         }
     }
 
-    /// Fails a caller. The lock must not be held.
+    /// Delivers a failure to a caller. Must be called without holding the state lock.
     fn fail(&self, reply: Reply, failure: LinkError) {
         match reply {
-            // The send fails if the caller has just stopped waiting.
+            // The send fails if the caller just stopped waiting, which is harmless.
             Reply::Channel(channel) => drop(channel.send(Err(failure))),
             Reply::Caller(caller) => caller.on_failure(failure, &self.address),
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No code that holds the lock can panic in the middle of a change.
+        // Poisoning can be ignored, because no code that holds the lock can panic partway through an update.
         lock(&self.state)
     }
 }
@@ -373,7 +383,8 @@ impl State {
         self.slots.len() - self.outstanding
     }
 
-    /// Takes the operations of one message from the queue, and the callers for which the stream is too new.
+    /// Dequeues the operations for one message. Also returns the callers whose operations were removed because the
+    /// stream is newer than they allow.
     fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
         let capacity = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
         let mut ops = Vec::with_capacity(self.queued().min(capacity));
@@ -388,13 +399,14 @@ impl State {
             taken += 1;
             let Some(next) = pending else { continue };
 
-            // The cluster may have been restored before this stream was opened. The caller must check its locks first.
+            // The cluster may have been restored before this stream was opened, so the caller must revalidate its locks
+            // first.
             if next.streams_max < self.ordinal {
                 held_back.extend(self.slots.remove(*key).and_then(|slot| slot.reply));
                 continue;
             }
 
-            // The first operation always goes, so that one which exceeds the limit can't block the queue.
+            // Always include the first operation, so that an oversized one can't block the queue.
             bytes += estimated_bytes(&next.operation);
             if !ops.is_empty() && bytes > BATCH_BYTES_MAX {
                 taken -= 1;
@@ -402,7 +414,7 @@ impl State {
                 break;
             }
 
-            // The time left is computed now, so that the wait in the queue counts.
+            // Compute the remaining time now, so that time spent in the queue counts against the deadline.
             let left_ms = next.deadline.saturating_duration_since(now).as_millis();
             self.slots[*key].queued = None;
             ops.push(v1::Op {
@@ -417,7 +429,7 @@ impl State {
 
         self.queue.drain(..taken);
         if self.queue.is_empty() {
-            // After a burst the queue would go round in megabytes of memory.
+            // After a burst, the ring buffer would otherwise keep cycling through megabytes of memory.
             self.queue.shrink_to(OUTSTANDING_MAX);
         }
         self.outstanding += ops.len();
@@ -427,7 +439,8 @@ impl State {
         (ops, held_back)
     }
 
-    /// Forgets a sent operation, and returns its caller. The key comes from the node, and may name any slot.
+    /// Removes an in-flight operation and returns its caller, if any. `key` comes from the node and is untrusted: it
+    /// may refer to any slot.
     fn take_answered(&mut self, key: DefaultKey) -> Option<Reply> {
         let reply = self.slots.get_mut(key).filter(|slot| slot.queued.is_none())?.reply.take();
         self.slots.remove(key);
@@ -443,7 +456,8 @@ impl State {
             let at = self.queue.partition_point(|queued| queued.number < number);
             self.queue[at].pending = None;
 
-            // Nothing leaves the queue of a frozen node, so the places of withdrawn operations would pile up.
+            // The queue for a frozen node never drains, so the entries of withdrawn operations would otherwise
+            // accumulate.
             if self.queue.len() > 2 * self.queued() {
                 self.queue.retain(|queued| queued.pending.is_some());
             }
@@ -451,13 +465,13 @@ impl State {
         reply
     }
 
-    /// The [end](ResponseTimeout::end) of an operation's wait, if its caller waits. Any message of the node shows that it is
-    /// alive, also one for another caller.
+    /// Returns the [expiry](ResponseTimeout::end) of an operation's timeout, or `None` if its caller is no longer
+    /// waiting. Any message from the node counts as a sign of life, even one for another caller.
     fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
         slot.reply.as_ref().map(|_| slot.timeout.end(self.last_contact, self.progress_at))
     }
 
-    /// Withdraws the operations whose patience has ended, and plans the next check.
+    /// Removes and returns the callers whose operations timed out, and schedules the next timeout check.
     fn take_timed_out(&mut self, now: Instant, address: &str) -> Vec<(Reply, LinkError)> {
         let mut late = Vec::new();
         self.check_at = None;
@@ -483,7 +497,7 @@ impl State {
     }
 }
 
-/// Releases the lock and wakes the sending side, if it waits.
+/// Releases the lock and wakes the stream's sending side if it is waiting.
 fn wake(mut state: MutexGuard<'_, State>) {
     let sender = state.sender.take();
     drop(state);

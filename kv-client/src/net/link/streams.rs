@@ -1,5 +1,5 @@
-//! The order in which streams were opened. It tells when a cluster can't have been restored: a restore stops all nodes, so
-//! no stream outlives one.
+//! Tracks the order in which streams were opened, in order to rule out a cluster restore. A restore stops all nodes, so
+//! no stream survives one.
 
 use std::{
     collections::BTreeSet,
@@ -11,57 +11,63 @@ use std::{
 
 use crate::model::poison::lock;
 
-/// The place of a stream among all that this process has opened. A lock of one client may fence the writes of another.
+/// A stream's position in the order of all streams that this process has opened. The order is process-wide because one
+/// client's lock may fence another client's writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct StreamOrdinal(u64);
 
 static OPENED: AtomicU64 = AtomicU64::new(0);
 
 impl StreamOrdinal {
-    /// No stream is later.
+    /// The greatest ordinal. As an upper bound, it allows any stream.
     pub(crate) const ANY: Self = Self(u64::MAX);
 
-    /// That of the stream which was opened last.
+    /// Returns the ordinal of the most recently opened stream.
     pub(crate) fn newest() -> Self {
         Self(OPENED.load(Ordering::Acquire))
     }
 
-    /// That of a stream which has just been opened.
+    /// Allocates the ordinal for a newly opened stream.
     pub(super) fn allocate() -> Self {
         Self(OPENED.fetch_add(1, Ordering::AcqRel) + 1)
     }
 }
 
-/// The open streams of one client.
+/// Tracks a client's open streams, to detect gaps in connectivity during which the cluster may have been restored.
 #[derive(Debug, Default)]
 pub(crate) struct Streams(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     open: BTreeSet<StreamOrdinal>,
-    /// A stream has ended, and no open one is known to have lived at the same time.
+    /// Whether a stream closed and no open stream is known to have overlapped with it.
     has_gap: bool,
 }
 
 impl Streams {
-    /// Notes a new stream. Returns whether the client is now connected again after a time without any stream.
+    /// Records that a stream was opened. Returns whether the client has now reconnected after a period with no open
+    /// stream.
     pub(crate) fn opened(&self, stream: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.insert(stream);
         std::mem::take(&mut state.has_gap)
     }
 
-    /// Notes the end of a stream whose last message came when `alive_at` was the newest. Returns the same as
-    /// [`opened`](Self::opened): the end may be noticed only after the next stream was opened.
+    /// Records that a stream closed. `alive_at` is the stream that was newest when the closed stream received its last
+    /// message.
+    ///
+    /// Like [`opened`](Self::opened), returns whether the client has reconnected after a possible gap. The gap can show
+    /// up here because a stream's failure may only be detected after the next stream was opened.
     pub(crate) fn ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.remove(&stream);
         state.has_gap = state.open.is_empty();
-        // If even the oldest open stream began after this one's last message, a restore may lie between the two.
+        // If even the oldest open stream started after this stream's last message, a restore may have happened in
+        // between.
         state.open.first().is_some_and(|oldest| *oldest > alive_at)
     }
 
-    /// Notes the end of all streams, whose tasks may never run again to tell it.
+    /// Marks all streams as closed, for when their tasks may never run again to report it themselves.
     pub(crate) fn abandon(&self) {
         *self.lock() = State { open: BTreeSet::new(), has_gap: true };
     }

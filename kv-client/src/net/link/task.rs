@@ -1,5 +1,5 @@
-//! The task of a link. It waits until there is something to send, connects, reads results, and starts over when the
-//! stream breaks.
+//! The background task of a link. It waits until there is something to send, connects, reads results, and starts over
+//! when the stream breaks.
 
 use std::{
     future::poll_fn,
@@ -24,10 +24,10 @@ use crate::net::{
     transport::{Dial, OnData},
 };
 
-/// A connection that links may share. It is closed with the last of their streams.
+/// A connection that several links can share. It is closed when the last of their streams closes.
 pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
 
-/// The data of a link's task.
+/// The state of a link's background task.
 pub(super) struct Task {
     pub(super) node: NodeId,
     pub(super) address: String,
@@ -38,7 +38,8 @@ pub(super) struct Task {
     pub(super) host: Arc<dyn Host>,
 }
 
-/// A stream that the node has welcomed. The host hears of its end, also if the task is aborted.
+/// A stream that has completed its handshake. Dropping it notifies the host that the stream closed, even if the task is
+/// aborted.
 struct OpenStream<'a> {
     incoming: Streaming<v1::BatchResponseMessage>,
     _connection: Arc<Channel>,
@@ -53,7 +54,8 @@ impl Drop for OpenStream<'_> {
     }
 }
 
-/// The task may end with its runtime, while callers in other runtimes wait.
+/// Closes the link. The task may be dropped when its runtime shuts down, while callers on other runtimes are still
+/// waiting.
 impl Drop for Task {
     fn drop(&mut self) {
         self.shared.close();
@@ -61,8 +63,8 @@ impl Drop for Task {
 }
 
 impl Task {
-    /// Runs until the link is dropped. There is no delay between attempts: the router sends no operations to a node
-    /// that has just failed, and without operations the task does not connect.
+    /// Connects and reads results in a loop until the link is dropped. No reconnect backoff is needed: the router sends
+    /// no operations to a node that just failed, and the task only connects when operations are queued.
     pub(super) async fn run(self) {
         for stream in 1.. {
             self.shared.wait_for_demand().await;
@@ -76,10 +78,10 @@ impl Task {
         }
     }
 
-    /// The connection that another link has opened, or else a new one.
+    /// Returns the shared connection if another link already opened it, and otherwise opens a new one.
     async fn connect(&self) -> Result<Arc<Channel>, String> {
         let Some(connection) = &self.connection else {
-            // All data on a connection of its own belongs to this link.
+            // On a dedicated connection, all incoming data belongs to this link.
             let shared = Arc::clone(&self.shared);
             let on_data = OnData(Arc::new(move || shared.record_partial_message()));
             let dialing = self.dialer.dial_observed(self.node, &self.address, on_data);
@@ -96,7 +98,7 @@ impl Task {
         Ok(channel)
     }
 
-    /// Connects, opens the stream and waits for Welcome.
+    /// Connects, opens the batch stream, and waits for the node's `Welcome` message.
     async fn open(&self, stream: u64) -> Result<OpenStream<'_>, String> {
         let channel = self.connect().await?;
         let (cluster, map_version) = self.host.known();
@@ -117,7 +119,7 @@ impl Task {
         let Some(Message::Welcome(welcome)) = first else {
             return Err("it does not answer as a kv node does".to_owned());
         };
-        // The address may belong to another node by now, and the router must not take its answers for this one's.
+        // The address may now belong to a different node, whose responses the router must not attribute to this one.
         if welcome.node != self.node.0 {
             return Err(format!("node {} answers where node {} is expected", welcome.node, self.node));
         }
@@ -134,18 +136,18 @@ impl Task {
         Ok(OpenStream { incoming, _connection: channel, host: &*self.host, ordinal, alive_at: ordinal })
     }
 
-    /// Reads results until the stream ends, and returns the reason.
+    /// Reads and delivers results until the stream closes, and returns the reason why it closed.
     async fn read(&self, mut open: OpenStream<'_>) -> String {
         loop {
             match self.receive(&mut open.incoming).await {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
                     open.alive_at = StreamOrdinal::newest();
                     self.host.on_message(self.node);
-                    // An empty batch says that a long message of this link is still arriving at the node.
+                    // An empty batch signals that the node is still receiving a large message from this link.
                     if batch.results.is_empty() && batch.map.is_none() {
                         self.shared.record_progress();
                     }
-                    // The map is taken first, so that callers that are redirected already find the newer one.
+                    // Apply the shard map first, so that redirected callers already see the newer map.
                     if let Some(map) = batch.map {
                         self.host.take_map(map);
                     }
@@ -158,7 +160,7 @@ impl Task {
         }
     }
 
-    /// Waits for the next message, and notes the progress of one that arrives slowly.
+    /// Waits for the next message, recording progress if it arrives slowly.
     async fn receive(
         &self,
         incoming: &mut Streaming<v1::BatchResponseMessage>,
@@ -166,8 +168,8 @@ impl Task {
         let mut message = pin!(incoming.message());
         let mut was_woken = false;
 
-        // tonic shows only whole messages. But only the stream wakes this task, so a wake-up without a message means
-        // that a part of one has come.
+        // tonic only exposes complete messages. However, only the stream wakes this task, so a wake-up without a
+        // message means that part of one has arrived.
         poll_fn(|context| {
             let polled = message.as_mut().poll(context);
             if polled.is_pending() && was_woken {
