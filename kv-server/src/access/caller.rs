@@ -1,6 +1,7 @@
-//! The caller of an open call.
+//! The identity of the caller of an in-flight request.
 //!
-//! Invariant: a caller holds a proof and no rights. Each decision looks the user up in the table of that moment.
+//! Invariant: a caller holds a credential but no permissions. Every authorization check looks the user up in the
+//! current user table.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,10 +22,10 @@ use crate::{
     telemetry::audit::Line,
 };
 
-/// Pause between two looks at whether the overlap of an old token has ended.
+/// Interval for checking whether the grace period of a rotated token has expired.
 const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The caller of a call that the guard has let through.
+/// The caller of a request that passed the access guard: its credential, connection and port.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) credential: Credential,
@@ -33,10 +34,11 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// The owner of the data directory, who comes through no port.
+    /// The caller that represents the owner of the data directory, who doesn't connect through a network port.
     pub(crate) const LOCAL: Self = Self { credential: Credential::None, origin: Origin(None), port: Port::Clients };
 
-    /// A token counts before a certificate, also a wrong one.
+    /// Extracts the caller's credential from a request. A token takes precedence over a certificate, even if the token
+    /// is invalid.
     pub(super) fn new(origin: Origin, port: Port, headers: &HeaderMap) -> Self {
         let credential = match (headers.get(kv_proto::AUTHORIZATION), origin.credentials()) {
             (Some(header), _) => Credential::Token(token::hash_from_header(header.as_bytes())),
@@ -46,17 +48,18 @@ impl Caller {
         Self { credential, origin, port }
     }
 
-    /// The caller of a request. At a node without TLS it proves nothing.
+    /// Returns the caller that the access guard stored in a request's extensions. On a node without TLS, the caller has
+    /// no credential.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_else(|| Self { origin: Origin::of(extensions), ..Self::LOCAL })
     }
 
-    /// The connection on which the call has come.
+    /// Returns the connection that the request arrived on, if any.
     pub(crate) fn connection(&self) -> Option<&Arc<ConnectionState>> {
         self.origin.0.as_ref()
     }
 
-    /// Whether a member passes the call on. That member has limited and audited it.
+    /// Returns whether another cluster member forwarded the request. That member already rate-limited and audited it.
     pub(crate) fn is_forwarded(&self) -> bool {
         self.port == Port::Peers
     }
@@ -65,19 +68,20 @@ impl Caller {
         users.identify(&self.credential, clock::seconds())
     }
 
-    /// Whether the caller, whom the guard has let in, may also see something. A member decides for its own callers.
+    /// Checks whether an admitted caller also has the permission `need`. Forwarded requests always pass, because the
+    /// forwarding member authorizes its own clients.
     pub(crate) fn is_permitted(&self, security: &Security, need: Need<'_>) -> bool {
         let has_permission = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
         self.is_forwarded() || security.users.table().is_none_or(has_permission)
     }
 
-    /// The prefixes of all keys that the caller may read now.
+    /// Returns the key prefixes that the caller is currently allowed to read.
     pub(crate) fn readable_prefixes(&self, security: &Security) -> Vec<Bytes> {
         let Some(users) = security.users.table() else { return vec![Bytes::new()] };
         self.user_in(&users).map(|user| [&user.rights.read[..], &user.rights.write].concat()).unwrap_or_default()
     }
 
-    /// The audit log's line for an operation of this caller.
+    /// Builds the audit log line that attributes the operation `what` to this caller.
     pub(crate) fn audit_line(&self, security: &Security, what: &str) -> Line {
         self.audit_line_as(security.users.table().as_deref().and_then(|users| self.user_in(users)), what)
     }
@@ -91,7 +95,8 @@ impl Caller {
         Line::new(name, self.origin.address(), what)
     }
 
-    /// Waits until the caller has lost any of its rights. The outcome is unknown: its operations may have taken effect.
+    /// Waits until the caller loses any of its permissions, and returns the error to fail the request with. The error's
+    /// outcome is unknown, because the caller's operations may have taken effect.
     pub(crate) async fn until_revoked(&self, security: &Security, view: &ClusterView) -> Error {
         let reason = match self.origin.credentials() {
             Some(Credentials::Node(certificate)) => {
@@ -119,7 +124,7 @@ impl Caller {
             }
             let expires =
                 matches!((&self.credential, &held), (Credential::Token(token), Some(user)) if user.token != *token);
-            // The sender lives as long as `security`.
+            // `changed` can't fail: the sender lives as long as `security`.
             tokio::select! {
                 _ = tables.changed() => {}
                 () = async { sleep(OVERLAP_POLL_INTERVAL).await }, if expires => {}

@@ -1,17 +1,17 @@
-//! The one place that decides which caller may do what. A node without TLS allows everything.
+//! Authentication and authorization. All access decisions are made here. A node without TLS allows everything.
 //!
-//! | port | call | the caller needs |
+//! | port | request | the caller needs |
 //! |---|---|---|
-//! | clients, HTTP | health checks, and the files of the page, which hold no data | nothing |
-//! | clients, HTTP | all others, while authentication is off | a client's certificate, unless the settings waive it; never a node's |
-//! | clients, HTTP | all others, once it is on | to be a user with the right that the [table of methods](kv_proto::methods) names |
-//! | any | an operation on a key | the right that the decoded operation names ([`Admission::admit`]) |
-//! | peers | a greeting as node N | a node's certificate with the host of N |
-//! | peers | a request to join | a node's certificate with the new node's host, and an invitation for it |
-//! | peers | calls that a node passes on | a node's certificate with the host of any member |
+//! | clients, HTTP | health checks, and the web UI's static files, which contain no data | nothing |
+//! | clients, HTTP | anything else, while authentication is off | a client certificate, unless the settings waive it; never a node certificate |
+//! | clients, HTTP | anything else, once authentication is on | to be a user with the permission listed in the [method table](kv_proto::methods) |
+//! | any | an operation on a key | the permission that the decoded operation requires ([`Admission::admit`]) |
+//! | peers | a handshake as node N | a node certificate for N's host |
+//! | peers | a join request | a node certificate for the new node's host, and an invitation for that host |
+//! | peers | forwarded requests | a node certificate for any member's host |
 //!
-//! Invariant: [`guard_grpc`] or [`guard_http`] wraps all routes of a port, so a call that the table lacks is for
-//! administrators only.
+//! Invariant: [`guard_grpc`] or [`guard_http`] wraps all routes of a port, so a method that is missing from the method
+//! table is restricted to administrators.
 
 mod caller;
 mod operations;
@@ -62,14 +62,14 @@ use crate::{
 
 const HEALTH: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
 const HTTP_HEALTH: [&str; 2] = ["/health", "/ready"];
-/// The beginning of all paths of the HTTP port that serve keys.
+/// Path prefix of the HTTP endpoints that serve keys.
 pub(crate) const HTTP_DATA: &str = "/v1/";
-/// The files of the page.
+/// Paths of the web UI's static files.
 pub(crate) const PAGE_FILES: [&str; 5] = ["/", "/ui/page.css", "/ui/page.js", "/ui/keys.js", "/ui/icon.svg"];
-/// The stream with all that the page shows of the cluster.
+/// Path of the event stream that supplies all the cluster state shown in the web UI.
 pub(crate) const PAGE_EVENTS: &str = "/ui/events";
 
-/// The right that a call needs before its body is read.
+/// Returns the permission that a request to `path` needs before its body is read.
 fn required_permission(path: &str) -> Need<'static> {
     match path {
         "/metrics" | PAGE_EVENTS => Need::Monitor,
@@ -88,9 +88,9 @@ impl Attempt<'_> {
     }
 }
 
-/// Has each call of a gRPC port checked before its body is read.
+/// Wraps the route of a gRPC port so that each request is authorized before its body is read.
 pub(crate) fn guard_grpc(route: Route, port: Port, shared: &Arc<Shared>) -> Route {
-    // Inside the guard, so that only a caller who is let in can have spans sent.
+    // Tracing runs inside the guard, so that only admitted callers can cause spans to be exported.
     #[cfg(feature = "traces")]
     let route: Route = match shared.traces.get().cloned() {
         Some(traces) => Arc::new(move |request| {
@@ -109,7 +109,7 @@ pub(crate) fn guard_grpc(route: Route, port: Port, shared: &Arc<Shared>) -> Rout
     })
 }
 
-/// The same for the HTTP port.
+/// Wraps the routes of the HTTP port so that each request is authorized before its body is read.
 pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
     #[cfg(feature = "traces")]
     let routes = crate::telemetry::traces::Traces::wrap(shared.traces.get(), routes);
@@ -124,7 +124,7 @@ pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
         async move {
             match passed {
                 Ok(()) => next.run(request).await,
-                // Under `HTTP_DATA` the port makes JSON of the refusal.
+                // For paths under `HTTP_DATA`, the HTTP server converts the attached status to a JSON error.
                 Err(refusal) => {
                     (Extension(refusal.clone()), http_error_response(&refusal, takes_tokens)).into_response()
                 }
@@ -133,7 +133,7 @@ pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
     }))
 }
 
-/// Adds the caller to a request that may pass.
+/// Authorizes a request and, on success, stores its [`Caller`] in the request's extensions.
 fn admit<B>(shared: &Shared, port: Port, request: &mut Request<B>) -> Result<(), Status> {
     let caller =
         authorize_call(shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers())?;
@@ -144,7 +144,7 @@ fn admit<B>(shared: &Shared, port: Port, request: &mut Request<B>) -> Result<(),
 fn http_error_response(refusal: &Status, takes_tokens: bool) -> Response {
     let text = format!("{}\n", refusal.message());
     match refusal.code() {
-        // 401 has to name a scheme, and certificates have none.
+        // A 401 response must name an authentication scheme, and there is none for certificates.
         Code::Unauthenticated if takes_tokens => {
             (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
         }
@@ -154,7 +154,7 @@ fn http_error_response(refusal: &Status, takes_tokens: bool) -> Response {
     }
 }
 
-/// Decides on a call: by its connection, then by its user.
+/// Authorizes a request, first by its connection's certificate and then by its user's permissions and limits.
 fn authorize_call(
     shared: &Shared,
     origin: Origin,
@@ -193,12 +193,12 @@ fn authorize_call(
     }
 
     let is_on_keys = [KV_SERVICE, TOPICS_SERVICE, HTTP_DATA].iter().any(|service| path.starts_with(service));
-    // Only calls on keys count for an administrator, who must stay able to lift a limit.
+    // Administrators are limited only on key requests, so that they can always lift a limit.
     if let (Some(meter), Some(connection)) =
         (shared.security.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
     {
         let counted = meter.connect(connection).inspect_err(|_| connection.close());
-        // Operations on keys count when they are decoded.
+        // Key operations are charged later, when they are decoded.
         let counted = counted.and_then(|()| if is_on_keys { Ok(()) } else { meter.take(0) });
         counted.map_err(|error| {
             shared.security.audit.record_refusal(line, "limited", error.message());
@@ -208,7 +208,8 @@ fn authorize_call(
     Ok(caller)
 }
 
-/// Decides by the certificate of a connection.
+/// Checks that the connection's certificate permits `attempt`. Closes the connection if the caller is unauthenticated
+/// or denied.
 pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> Result<(), Status> {
     let credentials = origin.credentials().ok_or_else(|| Status::internal("the connection has no state"))?;
     check_credentials(shared, credentials, attempt).inspect_err(|refusal| {
@@ -218,7 +219,8 @@ pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> R
     })
 }
 
-/// Closes the connection of an unknown caller. That frees its slot, and a client reconnects with its newest certificate.
+/// Records the denial and closes the connection of an unknown caller. Closing frees the connection slot, and makes the
+/// client reconnect with its latest certificate.
 fn reject_and_close(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &Status) {
     let (port, what) = match attempt {
         Attempt::Call(port, path) => (port, path),
@@ -235,7 +237,7 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
     let Some(tls) = shared.security.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
     let is_for_clients = matches!(attempt, Attempt::Call(Port::Clients | Port::Http, _));
 
-    // A token can stand in for a certificate only while the cluster has users to check it against.
+    // A token can replace a certificate only while the cluster has users to check it against.
     let needs_certificate = match tls.client_certificates {
         ClientCertificates::Required => true,
         ClientCertificates::OrToken => !shared.security.users.is_auth_enabled(),

@@ -1,11 +1,12 @@
-//! Decides on each decoded operation, of a stream or of a single call, and on scans and watches:
-//! by its user's limits, then by its rights.
+//! Admission control for decoded operations (from batch streams or unary calls), scans and watches. The user's rate
+//! limits are checked first, then the user's permissions.
 //!
-//! - A request with more than one second's bytes waits until the user's allowance is full.
-//! - A connection counts towards the limits from its first operation after they were set.
-//! - Any right allows a user to read the map, and to call `OpenSession` and `WaitDurable`.
+//! - A request larger than one second's byte quota waits until the user's allowance is full.
+//! - A connection counts towards the limits from its first operation after the limits were set.
+//! - Any permission allows a user to read the shard map and to call `OpenSession` and `WaitDurable`.
 //! - A session belongs to the user who opened it.
-//! - The id of a snapshot grants no right to keys. Any user who knows it can renew the snapshot, and only its opener can close it.
+//! - A snapshot id grants no access to keys. Any user who knows the id can renew the snapshot, but only the user who
+//!   opened the snapshot can close it.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ use crate::{
     },
 };
 
-/// Decides on the operations of one message. It must not be held over an `await`, or it would miss a newer table.
+/// Rate-limits, authorizes and audits the operations of one request message. Don't hold it across an `await`, or it
+/// could miss an update to the user table.
 pub(crate) struct Admission<'a> {
     security: &'a Security,
     caller: &'a Caller,
@@ -47,7 +49,7 @@ impl<'a> Admission<'a> {
         let users = security.users.table();
         let user = users.as_deref().and_then(|users| caller.user_in(users)).cloned();
         let meter = user.as_ref().and_then(|user| security.users.meter(user.id));
-        // The stream may be older than the limit.
+        // The stream may have been opened before the connection limit was set.
         if let (Some(meter), Some(connection)) = (&meter, &caller.origin.0)
             && meter.connect(connection).is_err()
         {
@@ -56,18 +58,18 @@ impl<'a> Admission<'a> {
         Self { security, caller, users, user, meter }
     }
 
-    /// Whether the caller has limits.
+    /// Returns whether the caller's user has rate limits.
     pub(crate) fn is_limited(&self) -> bool {
         self.meter.is_some()
     }
 
-    /// The caller.
+    /// Returns the caller's user id, or `UserId::NOBODY` if the caller is not a known user.
     pub(crate) fn user(&self) -> UserId {
         self.user.as_ref().map_or(UserId::NOBODY, |user| user.id)
     }
 
-    /// Admits an operation, and binds its session to its user. `said` is the user whom the sender names; only a member is
-    /// believed. A pending charge must be told the result.
+    /// Admits an operation and binds its session to its user. `said` is the user id claimed by the sender, which is
+    /// trusted only if the sender is a cluster member. Any returned charge must be settled with the operation's result.
     pub(crate) fn admit(&self, operation: &mut Operation, said: UserId) -> Result<Option<Box<PendingCharge>>, Error> {
         if self.caller.is_forwarded() {
             let credential = Credential::Forwarded(said);
@@ -98,31 +100,34 @@ impl<'a> Admission<'a> {
         Ok(PendingCharge::new(self.meter.clone(), lines, opens_snapshot))
     }
 
-    /// Whether a subscriber must get its messages by gets, and not by its wait. The audit of reads names each key. And
-    /// where authentication can still be switched on, that may happen during a wait whose right nobody has checked.
+    /// Returns whether a topic subscriber must fetch messages with separate gets instead of receiving them in the long
+    /// poll's response. This is the case if reads are audited, because the audit log lists every key. It is also the
+    /// case if authentication could still be enabled, because that could happen during a long poll that was never
+    /// authorized.
     fn must_admit_each_message(&self) -> bool {
         self.security.audit.is_enabled_for(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
     }
 
-    /// Whether the caller has the right to read a key. Nothing is counted or audited.
+    /// Returns whether the caller is allowed to read `key`, without charging a rate limit or writing to the audit log.
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
         self.users.is_none() || self.user.as_ref().is_some_and(|user| user.rights.allow(Need::Read(key)))
     }
 
-    /// Checks only the right to an operation, for a call that is counted already.
+    /// Checks only the permission for an operation. Use this if the request was already charged to the rate limit.
     pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let user = self.user.as_ref();
         self.check_permission(user, &self.caller.credential, operation.need(), || self.audit_line(user, operation))
     }
 
-    /// Checks only the right to write a key, for a call whose operations follow.
+    /// Checks only the permission to write `key`. Use this as an early check for a request whose operations are
+    /// admitted later.
     pub(crate) fn check_write(&self, what: &str, key: &[u8]) -> Result<(), Error> {
         let user = self.user.as_ref();
         let line = || Line { key: Some(key.to_vec()), ..self.caller.audit_line_as(user, what) };
         self.check_permission(user, &self.caller.credential, Need::Write(key), line)
     }
 
-    /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
+    /// Admits a scan or a watch as a single operation. Returns its pending audit line if reads are audited.
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<PendingLine>, Error> {
         let audit = &self.security.audit;
         let line = || self.range_line(self.user.as_ref(), what, range);
@@ -130,7 +135,8 @@ impl<'a> Admission<'a> {
         Ok(audit.is_enabled_for(Audited::Reads).then(|| audit.begin(line())))
     }
 
-    /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
+    /// Checks that an open scan or watch is still authorized to read `range`, and charges another `bytes` to the user's
+    /// byte quota.
     pub(crate) fn admit_more_bytes(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
         self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {
@@ -140,7 +146,7 @@ impl<'a> Admission<'a> {
         Ok(())
     }
 
-    /// Counts an operation of the caller, and checks its right.
+    /// Charges an operation to the caller's rate limit, then checks the caller's permission.
     fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
         if let Some(meter) = &self.meter {
             meter
@@ -196,7 +202,8 @@ impl<'a> Admission<'a> {
         Line { key, to, ..self.caller.audit_line_as(user, what) }
     }
 
-    /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
+    /// Starts an audit line for each key that a transaction writes. If reads are audited, keys that it reads or has
+    /// conditions on also get a line.
     fn transaction_lines(&self, transaction: &Transaction) -> Vec<PendingLine> {
         let audit = &self.security.audit;
         let line = |what, key: &Key| {

@@ -1,4 +1,4 @@
-//! Where a request comes from, and what it asks for.
+//! The connection that a request arrived on, and the action that it attempts.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -14,23 +14,23 @@ use crate::net::{
     accept::listener::PortListener, limits::connection_state::ConnectionState, port::Port, tls::Credentials,
 };
 
-/// The action that a caller attempts.
+/// An action that a caller needs authorization for.
 #[derive(Clone, Copy)]
 pub(crate) enum Attempt<'a> {
-    /// A call with this path.
+    /// A request to the given port and path.
     Call(Port, &'a str),
-    /// To speak as this member.
+    /// A peer handshake in which the caller claims to be the given node.
     Handshake(NodeId),
-    /// To have a node admitted.
+    /// A request to add a node to the cluster.
     Join(&'a v1::JoinRequest),
 }
 
-/// The connection of a request.
+/// The connection that a request arrived on, if any.
 #[derive(Clone)]
 pub(crate) struct Origin(pub(super) Option<Arc<ConnectionState>>);
 
 impl Origin {
-    /// Finds it in the extensions of a gRPC or HTTP request.
+    /// Extracts the connection from the extensions of a gRPC or HTTP request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         match extensions.get::<ConnectInfo<Self>>() {
             Some(ConnectInfo(origin)) => origin.clone(),

@@ -1,4 +1,4 @@
-//! The rights of a node's certificate at the port for peers.
+//! Authorization of node certificates on the peer port.
 
 use kv_client::transport::{host_of, names};
 use kv_core::{
@@ -16,11 +16,11 @@ use crate::{
     support::clock,
 };
 
-/// The call on which a peer sends its messages. A connection for frames needs the same right.
+/// Path of the gRPC method that carries peer messages. A raw frame connection needs the same permission as this method.
 pub(crate) const EXCHANGE: &str = Method::Exchange.path().expect("it is a call");
 pub(super) const JOIN: &str = Method::Join.path().expect("it is a call");
 
-/// Which nodes may make the call with this path.
+/// Returns which nodes are allowed to call the method at `path`.
 pub(super) fn allowed_peers(path: &str) -> Peers {
     Method::of_path(path).unwrap_or(Method::Other).peers()
 }
@@ -37,7 +37,7 @@ pub(super) fn allowed_to_node(
     match attempt {
         Attempt::Call(_, path) if allowed_peers(path) == Peers::AnyNode => Ok(()),
         Attempt::Call(_, path) if allowed_peers(path) == Peers::Never => Err(unknown_call()),
-        // The port for peers closes later than that for clients.
+        // During shutdown, the peer port stays open longer than the client port.
         Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => {
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))
         }
@@ -50,7 +50,7 @@ pub(super) fn allowed_to_node(
         ))),
 
         Attempt::Join(request) if request.forwarded => check_member_certificate(&shared.view, certificate),
-        // A member asks in this way for the newest map.
+        // An existing member sends a join request to fetch the latest shard map.
         Attempt::Join(request)
             if members.iter().any(|known| id_to_wire(known.incarnation.0) == request.incarnation && is(known.node)) =>
         {
@@ -65,7 +65,7 @@ pub(super) fn allowed_to_node(
     }
 }
 
-/// Whether a certificate names a host under which this node knows that one.
+/// Checks whether the certificate is valid for the host of any known peer address of `node`.
 fn certificate_matches_node(view: &ClusterView, certificate: &CertificateDer<'_>, node: NodeId) -> bool {
     view.peer_addresses(node).iter().any(|address| names(certificate, host_of(address)))
 }

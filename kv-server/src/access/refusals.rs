@@ -1,11 +1,11 @@
-//! The words with which a caller is refused.
+//! Error messages for callers that fail authentication or authorization.
 
 use kv_core::users::{Credential, Need};
 use tonic::{Code, Status};
 
 use crate::convert::refused_call;
 
-/// The reason for which a proof shows no user.
+/// Returns a message that explains why `credential` doesn't identify a user.
 pub(super) fn unknown_user_reason(credential: &Credential) -> String {
     match credential {
         Credential::None => {
@@ -19,7 +19,8 @@ pub(super) fn unknown_user_reason(credential: &Credential) -> String {
     }
 }
 
-/// The reason for a denial to a user. It names no key, because it goes into the log.
+/// Returns a message that explains which permission a user is missing. The message is logged, so it never includes a
+/// key.
 pub(super) fn missing_permission_reason(name: &str, need: Need<'_>) -> String {
     match need {
         Need::Any => format!("user {name} has no rights"),

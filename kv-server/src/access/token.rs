@@ -1,4 +1,5 @@
-//! Tokens: `kv_` and 256 random bits in hexadecimal digits. A node keeps only the SHA-256 of the text.
+//! Authentication tokens. A token is `kv_` followed by 256 random bits in hex. Nodes store only the SHA-256 hash of the
+//! token's text.
 
 use kv_core::{
     error::{Error, ErrorKind},
@@ -7,20 +8,21 @@ use kv_core::{
 };
 use ring::digest::{SHA256, digest};
 
-/// A new token, with its hash.
+/// Generates a random token, and returns it with its hash.
 pub(crate) fn generate() -> Result<(String, TokenHash), Error> {
     let token = format!("kv_{:032x}{:032x}", random()?, random()?);
     let hash = hash(token.as_bytes());
     Ok((token, hash))
 }
 
-/// A new user, with its token.
+/// Creates a user with a random id and token. Returns the token and the user.
 pub(crate) fn new_user(name: &str, rights: Rights) -> Result<(String, User), Error> {
     let (token, hash) = generate()?;
     Ok((token, User::new(UserId((random()? as u64).clamp(1, UserId::NODE.0 - 1)), name, rights, hash)))
 }
 
-/// The hash of the token in a header `authorization`. A header of another scheme gives a hash that no user has.
+/// Returns the hash of the bearer token in an `authorization` header. Any other scheme yields a hash that matches no
+/// user.
 pub(super) fn hash_from_header(header: &[u8]) -> TokenHash {
     let bearer = header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     hash(bearer.map_or(&[], |(_, token)| token.trim_ascii()))

@@ -1,8 +1,9 @@
-//! Audits the changes of members that no user has requested: joins, nodes that are declared dead or are back, new zones and
-//! weights, and recoveries.
+//! Audits membership changes that no user requested: joins, nodes that are declared dead or come back, zone and weight
+//! changes, and cluster recoveries.
 //!
-//! The node that leads the meta shard when its map shows the change records it, in its audit log and in the meta shard. So
-//! a cluster has each event once. It is lost if that node ends in that very moment.
+//! An event is recorded by the node that leads the meta shard when the change appears in its shard map. That node
+//! writes it to its own audit log and to the meta shard, so the cluster records each event once. The event is lost if
+//! that node exits at exactly that moment.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,12 +18,12 @@ use tokio::time::sleep;
 
 use crate::{admin::membership, shared::Shared, support::clock, telemetry::audit::Line};
 
-/// Stands for the address of the caller.
+/// Placeholder for the caller's address in audit events that the cluster itself caused.
 const FROM: &str = "cluster";
-/// Pause between two looks at whether a recovered meta shard serves.
+/// Interval for checking whether the meta shard is serving again after a cluster recovery.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Records events for as long as the node runs.
+/// Watches the shard map and records membership events in the audit log for as long as the node runs.
 pub(crate) async fn record(shared: Arc<Shared>) {
     let mut maps = shared.view.subscribe();
     let Ok(Some(mut before)) = maps.wait_for(Option::is_some).await.map(|map| map.clone()) else { return };
@@ -46,13 +47,14 @@ pub(crate) async fn record(shared: Arc<Shared>) {
     }
 }
 
-/// Whether this node leads the meta shard.
+/// Returns whether this node is the leader of the meta shard.
 async fn leads_meta_shard(shared: &Shared) -> bool {
     let is_led = |shard: &ShardStatus| shard.shard == META_SHARD && shard.role == Role::Leader;
     shared.inbox.report(&shared.stop).await.is_ok_and(|report| report.shards().iter().any(is_led))
 }
 
-/// The events between two maps. The user store keeps each text once, so those that can happen again name the map's version.
+/// Describes the membership events between two shard maps. The user store deduplicates events by their text, so events
+/// that can recur include the map version.
 fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     let mut events = Vec::new();
     for now in &map.nodes {
@@ -84,7 +86,8 @@ fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     events
 }
 
-/// Whether the map is as a recovery leaves it, with the meta shard here: that has one replica, and no node has its share.
+/// Checks whether the shard map is fresh from a cluster recovery that kept the meta shard on this node: the meta
+/// shard's only replica is here, and no node is in the `Active` state yet.
 fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
     map.row(META_SHARD).is_some_and(|row| row.nodes() == [shared.identity.node()])
         && map.nodes.iter().all(|node| map.members.standing(node.node) != Standing::Active)

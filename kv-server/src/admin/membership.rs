@@ -1,10 +1,11 @@
-//! Administrative operations that change the members of the cluster, or the places of replicas.
+//! Admin operations that change the cluster's membership or replica placement.
 //!
-//! Any node takes them. The node that leads the meta shard carries them out; another node passes them on to that one,
-//! and one that was passed on stays where it is. [`Relay`] decides which node is asked, and whether another one is.
+//! Any node accepts these operations, but the meta shard's leader executes them. Other nodes forward them to the
+//! leader, and a forwarded operation is never forwarded again. [`Relay`] decides which node to try and whether to retry
+//! on another.
 //!
-//! An operation to join or to change a node may be carried out twice without harm, so it is repeated if its fate is
-//! unknown. A plan, a split or a change of users is not.
+//! Joins and member state changes are idempotent, so they are retried if their outcome is unknown. Replica plans,
+//! splits and user changes are not.
 
 use std::{
     sync::Arc,
@@ -46,46 +47,46 @@ use crate::{
     support::clock,
 };
 
-/// How long an operation is tried, at this node and at others.
+/// Total timeout for an admin operation, including forwarding and retries.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An operation as it came.
+/// An admin operation in the form in which it was received.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
-    /// A new node asks to join.
+    /// Adds a new node to the cluster.
     Join(v1::JoinRequest),
-    /// The standing of a node changes.
+    /// Changes a node's member state, for example to drain or remove the node.
     ChangeNode(v1::ChangeNodeRequest),
-    /// The replicas of a shard are planned.
+    /// Sets the nodes that should hold a shard's replicas.
     PlanReplicas(v1::PlanReplicasRequest),
-    /// A shard is split.
+    /// Splits a shard in two.
     SplitShard(v1::SplitShardRequest),
-    /// The cluster may change by itself.
+    /// Allows an upgraded cluster to replace nodes and split shards automatically.
     AcceptPlan(v1::AcceptPlanRequest),
-    /// The policy is read or changed.
+    /// Reads or changes the cluster policy: the upgrade hold, permanent invitations and settings.
     Policy(v1::ChangePolicyRequest),
-    /// A command for the user store.
+    /// Applies a command to the user store, which holds the users and audit events.
     UserStore { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },
 }
 
-/// How an operation was carried out.
+/// The result of an admin operation, which ran either on this node or on a remote one.
 enum AdminOutcome {
-    /// By this node.
+    /// This node executed the operation, with the given outcome.
     Local(ClusterOutcome),
-    /// By another one, which has admitted a new node.
+    /// A remote node executed the join request and admitted the new node.
     Joined(Box<v1::JoinResponse>),
-    /// By another one, which tells of its user store.
+    /// A remote node executed the user store command and returned the store's contents.
     UserStore(v1::LedgerResponse),
-    /// By another one, which tells of its policy.
+    /// A remote node executed the policy request and returned the resulting policy.
     Policy(v1::ChangePolicyResponse),
-    /// By another one.
+    /// A remote node executed an operation that returns no data.
     Remote,
 }
 
-/// Admits a new node, which asks again until it has the answer.
+/// Handles a new node's request to join the cluster. The new node retries until it gets a response.
 ///
 /// # Errors
-/// `Invalid` if the node can't join as it is; any other error may pass.
+/// Returns `Invalid` if the node can't join in its current configuration. Any other error may be transient.
 pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let is_forwarded = request.forwarded;
     let own = Level(request.level).max(Level::MEMBERS);
@@ -99,11 +100,11 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         Ok(AdminOutcome::Joined(response)) => return Ok(*response),
         Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
-        // The cluster takes no new nodes until all are upgraded, so the new node must ask again.
+        // The cluster accepts no new nodes until all members are upgraded, so return a retryable error.
         Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
             return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
         }
-        // The error is only that of the last node that was tried, which hides the cause.
+        // The error comes from the last node that was tried, and hides the real cause.
         Err(error) if error.kind() != ErrorKind::Invalid && !is_forwarded && !reaches_meta_quorum(shared) => {
             let message = "this member reaches no majority of the meta shard, which admits nodes; bring the other members \
                            back with their data directories, or if those are lost for good, run `kv-server recover`";
@@ -112,8 +113,9 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         Err(error) => return Err(error),
     };
 
-    // This node has applied the change, and makes its map from it in the same turn. If it has just moved, it also waits
-    // for its own new address. The new node would refuse its certificate otherwise, and so never get a newer map.
+    // This node applied the change, and updates its shard map in the same event loop turn. If this node just moved,
+    // also wait until the map has its new address. Otherwise the new node would reject this node's certificate and
+    // never receive a newer map.
     let mut maps = shared.view.subscribe();
     let is_current = |map: &CheckedMap| {
         let recorded = map.node(shared.identity.node());
@@ -136,7 +138,8 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     }
 }
 
-/// Whether most replicas of the meta shard are on this node or on peers that answer it. True while there is no map to tell.
+/// Checks whether a quorum of the meta shard's replicas is on this node or on connected peers. Returns true if there is
+/// no shard map yet.
 fn reaches_meta_quorum(shared: &Shared) -> bool {
     let Some(map) = shared.view.map() else { return true };
     let Some(row) = map.row(META_SHARD) else { return true };
@@ -144,10 +147,11 @@ fn reaches_meta_quorum(shared: &Shared) -> bool {
     2 * row.replicas.iter().filter(|place| answers(place.node)).count() > row.replicas.len()
 }
 
-/// Has a command for the user store applied, and reads the user store after it.
+/// Applies a user store command on the meta shard's leader, and returns the store's contents afterwards: the audit
+/// events if `wants_acts` is set, and otherwise the users.
 ///
 /// # Errors
-/// If it is refused, or may not have been applied.
+/// Fails if the command is rejected or may not have been applied.
 pub(crate) async fn apply_to_user_store(
     shared: &Arc<Shared>,
     command: UserStoreCommand,
@@ -178,10 +182,10 @@ pub(crate) async fn apply_to_user_store(
     })
 }
 
-/// Has a change of the policy applied, and reads the policy after it.
+/// Applies a policy change on the meta shard's leader, and returns the resulting policy.
 ///
 /// # Errors
-/// If it is refused, or may not have been applied.
+/// Fails if the change is rejected or may not have been applied.
 pub(super) async fn apply_to_policy(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
@@ -193,15 +197,15 @@ pub(super) async fn apply_to_policy(
     Ok(v1::ChangePolicyResponse { holds_level: policy.holds_level, invited: Vec::from_iter(policy.invited) })
 }
 
-/// Carries out an operation that has no answer.
+/// Executes an admin operation that returns no data.
 ///
 /// # Errors
-/// If it can't be done, or may not have been done.
+/// Fails if the operation is rejected or may not have been applied.
 pub(crate) async fn change(shared: &Arc<Shared>, operation: AdminOperation) -> Result<(), Error> {
     execute(shared, operation).await.map(|_| ())
 }
 
-/// Whether the build of this node has these operations. One that plays an older build does not know them.
+/// Returns whether this node's build supports membership operations. A node that emulates an older build doesn't.
 pub(crate) fn is_supported(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
@@ -254,12 +258,12 @@ async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Admi
     }
 }
 
-/// The level of the cluster, as far as this node knows.
+/// Returns the cluster's feature level according to this node's shard map.
 fn level(shared: &Shared) -> Level {
     shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
 }
 
-/// The change of the meta shard that carries out an operation.
+/// Validates an admin operation and converts it to the meta shard command that implements it.
 pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Error> {
     Ok(match operation {
         AdminOperation::Policy(request) => ClusterCommand::Policy(policy_change(request)?),
@@ -332,7 +336,7 @@ async fn execute_locally(shared: &Shared, command: ClusterCommand, deadline: Tim
     }
 }
 
-/// Has another node carry the operation out.
+/// Forwards an admin operation to `node` and waits up to `attempt_timeout` for the response.
 async fn forward(
     shared: &Shared,
     map: &CheckedMap,
@@ -358,7 +362,7 @@ async fn forward(
             _ if error.message() == UserChangeError::NoAdministrator.to_string() => {
                 Error::denied(error.message().to_owned())
             }
-            // The other node's own words say what to do.
+            // Keep the remote node's message unchanged, since it says what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
                 detail.leader = error.leader();
@@ -408,7 +412,8 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<AdminOutcom
     Ok(AdminOutcome::Remote)
 }
 
-/// The request of a node to join, without the incarnation of its data directory and the level of its build.
+/// Builds a join request for this node. The caller must still fill in the data directory's incarnation and the build's
+/// feature level.
 pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     v1::JoinRequest {
         incarnation: Bytes::new(),
@@ -423,10 +428,11 @@ pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     }
 }
 
-/// Asks the node at this address for peers to admit a new one, if it belongs to this node's cluster, or this node has none.
+/// Sends a join request to the node at the peer address `address`. If this node already belongs to a cluster, the
+/// receiver must belong to the same one.
 ///
 /// # Errors
-/// The node's own error, or the reason why there is no answer.
+/// Returns the remote node's error, or the reason why no response arrived.
 pub(crate) async fn send_join(
     shared: &Shared,
     address: &str,
@@ -447,10 +453,10 @@ pub(crate) async fn send_join(
     }
 }
 
-/// Reads the answer to a node whose data directory has this incarnation.
+/// Decodes and validates the join response for a node whose data directory has the id `incarnation`.
 ///
 /// # Errors
-/// If the node can't begin with it.
+/// Fails if the response is malformed or its shard map doesn't include that node.
 pub(crate) fn parse_join_response(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
     let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
     let record = BootstrapRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;

@@ -1,11 +1,13 @@
-//! Administration of the cluster.
+//! Cluster administration.
 //!
-//! * [`membership`] brings changes of members and shards to the leader of the meta shard.
-//! * [`user_store`] changes users in the same way, and records who did what. [`cluster_events`] records what no user did.
-//! * [`policy`] changes the standing decisions of administrators, the cluster's [`settings`] among them.
-//! * [`status`] tells how this node is. [`topic_metrics`] measures the topics in the shards that it leads.
-//! * [`socket`] makes a new administrator for an operator who has lost all tokens.
-//! * [`recovery`] lets a cluster go on after it has lost a majority for good.
+//! * [`membership`] routes membership and shard changes to the meta shard's leader.
+//! * [`user_store`] does the same for user changes, and records who did what. [`cluster_events`] records events that no
+//!   user caused.
+//! * [`policy`] changes the persistent decisions of administrators, including the cluster [`settings`].
+//! * [`status`] reports this node's status. [`topic_metrics`] collects statistics for the topics in the shards that
+//!   this node leads.
+//! * [`socket`] creates a new administrator for an operator who lost all tokens.
+//! * [`recovery`] recovers a cluster that permanently lost its quorum.
 
 pub(crate) mod cluster_events;
 pub(crate) mod membership;

@@ -1,4 +1,4 @@
-//! The hold of the cluster's level, standing invitations, and settings.
+//! The cluster policy: the upgrade hold on the cluster's feature level, permanent invitations, and settings.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use kv_proto::v1::{self, change_policy_request::Change};
 use super::{membership, settings};
 use crate::{shared::Shared, support::clock};
 
-/// The words of the audit; `None` for a read.
+/// Describes a policy change for the audit log. Returns `None` if the request only reads the policy.
 pub(crate) fn describe(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<Option<String>, Error> {
     Ok(match membership::policy_change(request)? {
         PolicyChange::Read => None,
@@ -26,7 +26,7 @@ pub(crate) fn describe(shared: &Shared, request: &v1::ChangePolicyRequest) -> Re
     })
 }
 
-/// Refuses a setting that does not fit the cluster's nodes.
+/// Rejects a replication factor or leader zone that the cluster's current nodes can't satisfy.
 pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<(), Error> {
     match (membership::policy_change(request)?, &request.change) {
         (PolicyChange::Set(Setting::Replication, Some(wanted)), _) => check_replication(shared, wanted),
@@ -38,7 +38,7 @@ pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Resul
     }
 }
 
-/// Refuses more replicas than there are nodes for.
+/// Rejects a replication factor greater than the number of nodes that can hold replicas.
 fn check_replication(shared: &Shared, wanted: u64) -> Result<(), Error> {
     let map = shared.view.known_map()?;
     let nodes = map.map().nodes.iter().filter(|node| map.map().members.standing(node.node).takes_replicas()).count();
@@ -50,10 +50,10 @@ fn check_replication(shared: &Shared, wanted: u64) -> Result<(), Error> {
     )))
 }
 
-/// Carries out the request of an administrator.
+/// Executes an administrator's request to read or change the cluster policy.
 ///
 /// # Errors
-/// If it is refused, or may not have been applied.
+/// Fails if the request is rejected or may not have been applied.
 pub(crate) async fn change(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
@@ -74,11 +74,11 @@ pub(crate) async fn change(
     }
 }
 
-/// Fetches the standing invitations if a request to join may need one. The leader of the meta shard tells them anew each
-/// time, so that one which was withdrawn admits nobody.
+/// Fetches the permanent invitations if a join request may need one. They are read from the meta shard's leader every
+/// time, so that a withdrawn invitation never admits a node.
 ///
 /// # Errors
-/// If the meta shard does not answer. It could not admit the node either.
+/// Fails if the meta shard doesn't respond, in which case it couldn't admit the node either.
 pub(crate) async fn read_invitations(shared: &Arc<Shared>, request: &v1::JoinRequest) -> Result<(), Error> {
     let invitations = &shared.security.invitations;
     if shared.security.tls.is_some()

@@ -1,16 +1,16 @@
-//! A cluster that has lost a majority for good: the data directories that are left, and how it goes on from them.
-//! `kv_core::recovery` decides that, and carries it out.
+//! Recovers a cluster that permanently lost its quorum, using the surviving data directories. `kv_core::recovery` plans
+//! and executes the recovery.
 //!
-//! A recovery reads all checkpoints twice. A replica whose log ends before its checkpoint counts as lost, and is
-//! set aside. The other replicas of its node can be kept, but may lack writes. No test covers two surviving replicas
-//! whose states differ.
+//! A recovery reads all checkpoints twice. A replica whose Raft log ends before its checkpoint counts as lost, and is
+//! set aside. The other replicas on the same node can be kept, but may be missing writes. No test covers two surviving
+//! replicas whose states diverged.
 //!
-//! If copies of directories are restored without a recovery, watches can miss changes:
+//! If copies of data directories are restored without running a recovery, watches can miss changes:
 //!
-//! - A watch over gRPC without `generations` notices the restore only if it returns before the shard has reached the
-//!   watch's revision again.
-//! - Copies of running nodes may hold a last write that the cluster later replaced. A watch that saw the replacement
-//!   may miss that write.
+//! - A gRPC watch without `generations` detects the restore only if it reconnects before the shard reaches the watch's
+//!   revision again.
+//! - A copy of a running node may contain a final write that the cluster later replaced. A watch that saw the
+//!   replacement may miss that write.
 
 use std::{
     collections::BTreeMap,
@@ -35,58 +35,62 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// The directories that are left of a cluster. No other process can use them until this is dropped.
+/// The surviving data directories of a cluster that lost its quorum, and the plan for recovering from them. The
+/// directories stay locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct LeftCluster {
     cluster: ClusterId,
     directories: Vec<(PathBuf, OfflineDirectory)>,
-    /// The content of each of them.
+    /// The state read from each directory, in the same order as `directories`.
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
-    /// Describes the damage of each log that can't be read.
+    /// A description of the corruption for each node whose WAL is unreadable.
     log_corruption: BTreeMap<NodeId, String>,
     revision_bump: Leap,
 }
 
-/// One of the directories.
+/// A surviving node whose data directory is used in a cluster recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct LeftNode<'a> {
-    /// The node.
+    /// The id of the surviving node.
     pub node: NodeId,
-    /// Its data directory.
+    /// The path of the node's data directory.
     pub path: &'a Path,
-    /// When it last wrote its log.
+    /// The time of the node's last write to its WAL.
     pub written: SystemTime,
-    /// The address at which its peers reached it.
+    /// The address that peers used to reach the node.
     pub peer_address: &'a str,
 }
 
-/// How far the reading is.
+/// A progress report on reading a data directory for a cluster recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading<'a> {
-    /// The directory that is being read.
+    /// The data directory that is currently being read.
     pub path: &'a Path,
-    /// Bytes of its checkpoints that were read.
+    /// Number of checkpoint bytes read from the directory so far.
     pub done: u64,
-    /// Bytes of all its checkpoints. Old ones are not read.
+    /// Total size of the directory's checkpoints in bytes. This includes old checkpoints, which are not read.
     pub all: u64,
 }
 
 impl LeftCluster {
-    /// Reads all directories that are left, with those of their further members, and decides how the cluster can go on. Nothing is changed.
+    /// Reads the surviving data directories, including those of any additional members they host, and plans the
+    /// recovery. Reports progress to `told`. Nothing on disk is changed.
     ///
     /// # Errors
-    /// If a directory can't be used, or two don't belong together.
+    /// Fails if a directory is unusable, or if two directories belong to different clusters or to the same node.
     pub fn read(paths: &[PathBuf], told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
         let cluster = Self::read_despite_lost_logs(paths, told)?;
         cluster.check_logs()?;
         Ok(cluster)
     }
 
-    /// The same, but a directory whose log is gone or damaged goes on from its checkpoints, without its later writes.
+    /// Reads the surviving data directories and plans the recovery like [`Self::read`], but accepts a missing or
+    /// corrupt WAL. Such a directory is recovered from its checkpoints, and loses any later writes.
     ///
     /// # Errors
-    /// If a directory can't be used for another reason, or two don't belong together.
+    /// Fails if a directory is unusable for another reason, or if two directories belong to different clusters or to
+    /// the same node.
     pub fn read_despite_lost_logs(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
         let mut directories = Vec::<(PathBuf, OfflineDirectory)>::new();
         let mut further = Vec::new();
@@ -140,7 +144,7 @@ impl LeftCluster {
             }
             survivors.push(read.map_err(|error| failure(error, path))?);
 
-            // The core counts an unreadable checkpoint as corrupt, and the recovery would discard its writes.
+            // The core treats an unreadable checkpoint as corrupt, so the recovery would discard its writes.
             if let Some(error) = directory.disks.checkpoints.read_error() {
                 let message = format!(
                     "{error}. Nothing was changed. Remove the cause, and run this command again. If that file stays \
@@ -155,21 +159,21 @@ impl LeftCluster {
         Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, revision_bump: leap })
     }
 
-    /// Checks that all directories have their logs.
+    /// Checks that every surviving data directory has an intact WAL.
     ///
     /// # Errors
-    /// If a log is gone or damaged.
+    /// Fails if a WAL is missing or corrupt.
     pub fn check_logs(&self) -> Result<(), Failure> {
         self.log_corruption.values().next().map_or(Ok(()), |damage| Err(corrupt_directory_failure(damage)))
     }
 
-    /// The nodes whose logs are gone or damaged.
+    /// Returns the nodes whose WAL is missing or corrupt.
     #[must_use]
     pub fn lost_logs(&self) -> Vec<NodeId> {
         self.survivors.iter().filter(|left| left.has_lost_log).map(|left| left.node).collect()
     }
 
-    /// When a replica made its last whole checkpoint, by the times of its files.
+    /// Returns the time of a replica's last complete checkpoint, based on the modification times of its files.
     #[must_use]
     pub fn last_checkpoint(&self, place: ReplicaPlace) -> Option<SystemTime> {
         let (path, _) = self.directories.iter().find(|(_, left)| left.node == place.node)?;
@@ -181,19 +185,21 @@ impl LeftCluster {
         self.survivors.iter().find(|left| left.node == node)
     }
 
-    /// Why the log of a node can't be read.
+    /// Returns the reason why a node's WAL is unreadable, or `None` if it is intact.
     #[must_use]
     pub fn log_damage(&self, node: NodeId) -> Option<&str> {
         self.log_corruption.get(&node).map(|damage| damage.trim_end_matches(". Nothing was changed"))
     }
 
-    /// One sentence for each file or replica of a node that the recovery skips. Paths are below `checkpoints/`.
+    /// Returns a one-sentence explanation for each of a node's files or replicas that the recovery skips. Paths are
+    /// relative to `checkpoints/`.
     #[must_use]
     pub fn skipped(&self, node: NodeId) -> Vec<String> {
         self.survivor(node).into_iter().flat_map(|left| left.skipped.values().flatten().cloned()).collect()
     }
 
-    /// Where the recovery keeps what it skips of a node; `None` if there is nothing to keep.
+    /// Returns the directory in which the recovery preserves a node's skipped files, or `None` if there is nothing to
+    /// preserve.
     #[must_use]
     pub fn set_aside(&self, node: NodeId) -> Option<&Path> {
         let (path, directory) = self.directories.iter().find(|(_, left)| left.node == node)?;
@@ -201,15 +207,15 @@ impl LeftCluster {
         (!parts.is_empty()).then_some(directory.aside.as_path())
     }
 
-    /// The directories below `path` that hold something which the recovery skips.
+    /// Returns the subdirectories of `path` that must be preserved because they contain data that the recovery skips.
     fn parts_to_keep(&self, path: &Path, left: &SurvivingNode) -> Vec<PathBuf> {
-        // A delta is of little use without the files that it builds on, so all files of its replica are kept.
+        // A delta is of little use without the files that it builds on, so keep all of the replica's files.
         let mut parts: Vec<PathBuf> =
             left.skipped.keys().map(|replica| format!("checkpoints/r{replica}").into()).collect();
-        // If the check fails, the copy reports the error.
+        // If the existence check fails, keep the path, so that copying it reports the error.
         parts.retain(|part| exists(&path.join(part)).unwrap_or(true));
 
-        // The log of a replica that is given up may have writes that no other replica has.
+        // The Raft log of a discarded replica may contain writes that no other replica has.
         let drops_writes = self.recovery.shards.iter().any(|kept| {
             let Some(own) = left.recovered.shards.get(&kept.shard) else { return false };
             let is_given_up = left.skipped.contains_key(&own.replica) && own.replica != kept.place.replica;
@@ -219,7 +225,8 @@ impl LeftCluster {
         parts
     }
 
-    /// Whether revisions are ahead of this machine's clock. A later recovery from copies can then give lower ones.
+    /// Returns whether the surviving revisions are ahead of this machine's clock, from which the revision bump is
+    /// derived. If so, a later recovery from copies could issue lower revisions.
     #[must_use]
     pub fn is_ahead_of_clock(&self) -> bool {
         let mut revisions = self
@@ -230,13 +237,13 @@ impl LeftCluster {
             || revisions.any(|revision| revision >= self.revision_bump.floor)
     }
 
-    /// How the cluster can go on.
+    /// Returns the recovery plan.
     #[must_use]
     pub fn recovery(&self) -> &Recovery {
         &self.recovery
     }
 
-    /// The nodes of which the directories are.
+    /// Returns the surviving nodes, one for each data directory.
     pub fn nodes(&self) -> impl Iterator<Item = LeftNode<'_>> {
         let peer_address = |node: NodeId| {
             let known = self.recovery.map.nodes.iter().find(|known| known.node == node);
@@ -250,7 +257,8 @@ impl LeftCluster {
         })
     }
 
-    /// The shards of which a node has [damaged checkpoints](kv_core::checkpoint::Verified::damaged), ascending.
+    /// Returns the shards for which a node has [corrupt checkpoints](kv_core::checkpoint::Verified::damaged), in
+    /// ascending order.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
         let Some(left) = self.survivor(node) else { return Vec::new() };
@@ -258,28 +266,30 @@ impl LeftCluster {
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
-    /// The shards of which a node has [truncated logs](kv_core::checkpoint::Verified::is_log_truncated), ascending.
+    /// Returns the shards for which a node has [truncated logs](kv_core::checkpoint::Verified::is_log_truncated), in
+    /// ascending order.
     #[must_use]
     pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {
         self.survivors.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()
     }
 
-    /// Whether an earlier recovery has begun to change a directory and did not end. It had decided what is lost.
+    /// Returns whether an earlier recovery started to modify a directory but didn't finish. That recovery already
+    /// decided which data is lost.
     #[must_use]
     pub fn was_interrupted(&self) -> bool {
         self.survivors.iter().any(|left| left.starts.is_recovering())
     }
 
-    /// Changes the directories, so that the cluster goes on from them. This can be interrupted at any time, and done anew
-    /// with the same directories.
+    /// Executes the recovery plan, modifying the data directories so that the cluster can restart from them. It is safe
+    /// to interrupt this at any time and run it again with the same directories.
     ///
     /// # Errors
-    /// If a disk fails or is full.
+    /// Fails if a disk fails or is full.
     pub fn carry_out(self) -> Result<(), Failure> {
         let owners: Vec<_> = self.directories.iter().filter_map(|(_, left)| left.owner.clone()).collect();
         let changed = self.keep_skipped().and_then(|()| self.change_directories());
 
-        // A recovery that has failed may have made files too.
+        // Restore file ownership even after a failure, since a failed recovery may also have created files.
         let given = owners.iter().try_for_each(|owner| owner.chown_all().map_err(Failure::from));
         changed.and(given)
     }
@@ -332,13 +342,13 @@ fn random() -> Result<u64, Failure> {
         .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))
 }
 
-/// The leap of a recovery at this moment.
+/// Computes the revision bump for a recovery from the current wall-clock time.
 fn revision_bump() -> Result<Leap, Failure> {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Ok(Leap::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX), random()?))
 }
 
-/// Checks that a directory is of the same cluster as the others, and of another node.
+/// Checks that a data directory belongs to the same cluster as those in `known`, but to a different node.
 fn check_same_cluster(
     known: &[(PathBuf, OfflineDirectory)],
     path: &Path,
@@ -359,7 +369,7 @@ fn check_same_cluster(
     Ok(())
 }
 
-/// Why a directory can't be read.
+/// Converts an error from reading the data directory at `path` to a failure for the operator.
 fn failure(error: RecoveryError, path: &Path) -> Failure {
     let message = format!("{}: {error}", shown_path(path));
     match error {
@@ -372,7 +382,7 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
     }
 }
 
-/// Advice for a directory that is damaged.
+/// Builds the failure for a corrupt data directory, with advice on how to proceed.
 fn corrupt_directory_failure(what: &str) -> Failure {
     let what = what.trim_end_matches(". Nothing was changed");
     let message = format!(

@@ -1,4 +1,4 @@
-//! Reads and writes the names and values of the cluster's settings as people do.
+//! Parses and formats the names and values of cluster settings in human-readable form.
 
 use kv_client::text::{NotSize, exact_size, size, whole_millis, whole_minutes};
 use kv_core::{
@@ -10,14 +10,14 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-/// No name or value is longer, and no error quotes more.
+/// Maximum number of characters of a setting's name or value that are parsed, or quoted in an error message.
 const TEXT_CHARS_MAX: usize = 64;
-/// Stands in the status for a `leader-zone` that is not set.
+/// The value that the node status shows for `leader-zone` while it is unset.
 const NO_ZONE: &str = "none";
-/// Pairs of off and on.
+/// Accepted spellings of boolean values. Even indexes mean false, and odd indexes mean true.
 const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"];
 
-/// The change that a request asks for.
+/// Parses the name and value in a request to set or unset a cluster setting.
 pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
     let name = plain(&change.name).replace('_', "-");
     let names = Setting::ALL.map(Setting::name);
@@ -25,7 +25,7 @@ pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
         Error::invalid(format!("there is no setting {name:?}; the nearest is `{nearest}`, of {}", names.join(", ")))
     })?];
 
-    // Zones differ by their spelling, so this name is taken as it is.
+    // Zone names are case-sensitive, so don't normalize this value.
     if setting == Setting::LeaderZone {
         return Ok(PolicyChange::Set(setting, change.value.as_deref().map(|zone| zone_hash(zone.trim()))));
     }
@@ -37,7 +37,7 @@ pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
     Ok(PolicyChange::Set(setting, value.transpose()?))
 }
 
-/// Checks that some node of the map is in the zone that is typed.
+/// Checks that at least one node in the shard map is in the zone that the operator typed.
 pub(super) fn check_zone(typed: &str, map: &ShardMap) -> Result<(), Error> {
     let zones: Vec<&str> = zones(map).collect();
     let advice = match position(typed.trim(), &zones) {
@@ -51,7 +51,7 @@ pub(super) fn check_zone(typed: &str, map: &ShardMap) -> Result<(), Error> {
     Err(Error::invalid(format!("no node is in the zone {typed:?}; {advice}")))
 }
 
-/// The zone of each node that names one.
+/// Returns the zone of each node that has one, including duplicates.
 fn zones(map: &ShardMap) -> impl Iterator<Item = &str> {
     map.nodes.iter().map(|node| map.zone_of(node.node)).filter(|zone| !zone.is_empty())
 }
@@ -62,7 +62,7 @@ fn plain(text: &str) -> String {
     kept.to_lowercase() + letters.next().map_or("", |_| "...")
 }
 
-/// The position of a word, or else the word that is most like it.
+/// Returns the index of `text` in `words`, or the most similar word as the error.
 fn position<'a>(text: &str, words: &[&'a str]) -> Result<usize, &'a str> {
     let similarity = |word: &&str| strsim::jaro_winkler(text, word);
     let nearest = || words.iter().copied().max_by(|one, other| similarity(one).total_cmp(&similarity(other)));
@@ -82,17 +82,17 @@ fn parse_value(setting: Setting, text: &str) -> Result<u64, String> {
         Setting::MoveBytesPerSecond | Setting::SplitBytes => parse_bytes(setting, text)?,
         Setting::SlowMs => whole_millis(text)?,
         Setting::RepairMinutes => whole_minutes(text)?,
-        // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
+        // A comma or a period could be a decimal or a thousands separator, so it is rejected, as in flags.
         _ => text.replace('_', "").parse().map_err(|_| "write a whole number without a unit, such as `3`")?,
     };
     if setting.nearest(read) == read { Ok(read) } else { Err(advise_nearest(setting, read)) }
 }
 
-/// Reads the value of a setting that is a size.
+/// Parses the value of a setting that is a size in bytes.
 fn parse_bytes(setting: Setting, text: &str) -> Result<u64, String> {
     let has_unit = text.contains(char::is_alphabetic);
     match size(text) {
-        // The least size is no good advice for a unit that was forgotten.
+        // The operator probably forgot the unit, so suggesting the minimum size wouldn't help.
         Ok(bytes) if !has_unit && setting.nearest(bytes) != bytes => {
             Err(format!("add a unit, as in `{bytes}MiB` or `{bytes}GiB`"))
         }
@@ -111,7 +111,7 @@ fn advise(value: &str) -> String {
     format!("the nearest value is `{value}`")
 }
 
-/// A value, in a form that is read back exactly. The map has the names of the zones.
+/// Formats a setting's value so that it parses back to exactly the same value. `map` supplies the zone names.
 pub(crate) fn format_value(setting: Setting, value: u64, map: &ShardMap) -> String {
     match setting {
         Setting::LogLevel => LOG_LEVELS[setting.nearest(value) as usize].to_owned(),
@@ -126,14 +126,14 @@ pub(crate) fn format_value(setting: Setting, value: u64, map: &ShardMap) -> Stri
     }
 }
 
-/// A sentence for each setting that has changed.
+/// Returns a sentence for each setting that differs between `before` and `now`, giving its new value.
 pub(crate) fn changes(before: &ClusterSettings, now: &ClusterSettings, map: &ShardMap) -> Vec<String> {
     let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| format_value(setting, value, map));
     let changed = Setting::ALL.into_iter().filter(|setting| before.get(*setting) != now.get(*setting));
     changed.map(|setting| format!("{} is {}", setting.name(), value(setting))).collect()
 }
 
-/// The settings of a node, for its status.
+/// Converts a node's effective settings to their wire format for the status response.
 pub(crate) fn to_wire(settings: &SettingSync, map: &ShardMap) -> Vec<v1::SettingStatus> {
     let status = |setting: Setting| {
         let is_set = settings.of_cluster().get(setting).is_some();

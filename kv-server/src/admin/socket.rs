@@ -1,7 +1,8 @@
-//! A new administrator for an operator who has lost all tokens, through a socket in a node's data directory.
+//! Creates a new administrator for an operator who lost all tokens, through a Unix socket in a node's data directory.
 //!
-//! The caller sends a name and closes its half. The node answers with a token or a reason, in JSON. It listens only while
-//! authentication is on, and serves only its own user of the system, and root. Both can read its data anyway.
+//! The client sends a user name and shuts down its write half. The node responds in JSON with a token or an error
+//! message. The node listens only while authentication is on, and serves only root and its own OS user. Both can read
+//! its data anyway.
 
 use std::{
     fs::{self, File, Permissions},
@@ -40,19 +41,20 @@ use crate::{
 };
 
 const SOCKET: &str = "admin.sock";
-/// Time for one caller. The next one waits meanwhile.
+/// Timeout for serving one client of the admin socket. Clients are served one at a time.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause after a failure of the socket.
+/// Delay before reopening the admin socket after an error.
 const ERROR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The token and the members that have not confirmed it, or the reason why there is none.
+/// The admin socket's response: either the new token and the members that haven't confirmed it, or an error message.
 type Answer = Result<(String, Vec<u64>), String>;
 
-/// Asks the node that runs in this data directory for an administrator with all rights. It replaces a user of the same name.
-/// Returns its token, and the members that have not confirmed it. This function blocks.
+/// Creates an administrator with all permissions through the node that is running in the data directory `data`.
+/// Replaces any user with the same name. Returns the new token and the members that haven't confirmed it. This function
+/// blocks.
 ///
 /// # Errors
-/// If no node with authentication runs there, or the meta shard has no leader.
+/// Fails if no node with authentication enabled is running in that directory, or if the meta shard has no leader.
 pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>), Failure> {
     if !is_name(name) {
         return Err(Failure::new(Trouble::Configuration, UserChangeError::Name.to_string()));
@@ -73,7 +75,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
     }
 }
 
-/// Listens from the time at which authentication is on.
+/// Waits until authentication is enabled, then serves the admin socket.
 pub(crate) async fn serve(shared: Arc<Shared>) {
     drop(shared.security.users.subscribe().wait_for(Option::is_some).await);
     shared.identity.until_bootstrapped().await;
@@ -88,16 +90,16 @@ async fn listen(shared: &Arc<Shared>) -> io::Result<()> {
     let (listener, owner) = spawn_blocking(move || with_socket_path(&data.alias(), bind)).await??;
     loop {
         let (stream, _) = listener.accept().await?;
-        // The socket has its mode only a moment after it exists.
+        // Check the peer's uid, because the socket's file mode is only set shortly after it is created.
         if stream.peer_cred().is_ok_and(|caller| [0, owner].contains(&caller.uid())) {
             let _caller_went_away = timeout(CALL_TIMEOUT, answer(stream, shared)).await;
         }
     }
 }
 
-/// The socket, and the user of the system who owns it.
+/// Binds the admin socket at `path`. Returns the listener and the uid of the socket's owner.
 fn bind(path: &Path) -> io::Result<(UnixListener, u32)> {
-    // Some programs copy a socket as an empty file.
+    // Remove a stale socket. Some programs copy a socket as an empty regular file.
     if fs::metadata(path).is_ok_and(|old| old.len() == 0) {
         fs::remove_file(path)?;
     }
@@ -124,7 +126,8 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
     stream.write_all(&serde_json::to_vec(&answer)?).await
 }
 
-/// Calls `with` with the socket's path. An address has room for about 100 bytes, so a longer path goes through `/proc`.
+/// Calls `with` with the path of the admin socket. A Unix socket address is limited to about 100 bytes, so a longer
+/// path is shortened by going through `/proc`.
 fn with_socket_path<T>(data: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let path = data.join(SOCKET);
     let directory = File::open(data)?;

@@ -1,4 +1,4 @@
-//! The status of this node, as operators and the pages of other nodes get it.
+//! Builds this node's status report for operators and for the web UIs of other nodes.
 
 use kv_core::{
     cluster_settings::Setting,
@@ -15,10 +15,10 @@ use crate::{
     telemetry::{metrics::process_usage, status::Report},
 };
 
-/// The status. It has prefixes of keys, which not every caller may see.
+/// Returns this node's status. It includes key prefixes, which not every client is allowed to see.
 ///
 /// # Errors
-/// If the event loop does not answer.
+/// Fails if the event loop doesn't respond.
 pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, Error> {
     let report = shared.inbox.report(&shared.stop).await?;
     let map_version = shared.view.map_version().0;
@@ -69,7 +69,7 @@ pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, E
             .unwrap_or_default(),
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
-        // While the host starts, at least one more member is to come.
+        // While the host is still starting, at least one more member will follow.
         host_members: 1 + shared.extra_members().count() as u32 + u32::from(!shared.host.has_started()),
     })
 }

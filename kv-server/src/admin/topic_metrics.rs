@@ -1,7 +1,8 @@
-//! Reads the figures of topics for the metrics. A scrape begins a scan of the topics, and a later scrape shows its result.
+//! Collects topic statistics for the metrics. A scrape starts a scan of the topics, and a later scrape reports the
+//! result.
 //!
-//! A node has no right to the keys of its peers, so each reads the shards that it leads, from its own replicas. These
-//! reads are no requests of clients, and pass neither their metrics nor the audit log.
+//! A node has no permission to read keys from its peers, so each node scans the shards that it leads, using its local
+//! replicas. These reads aren't client requests, so they appear in neither the request metrics nor the audit log.
 
 use std::{
     sync::Arc,
@@ -30,21 +31,23 @@ use crate::{
     },
 };
 
-/// The least pause after a scan: while topics are in use, and while nothing hints at one.
+/// Minimum delay between two scans while topics are in use. `IDLE_SCAN_INTERVAL` applies while there is no sign of any
+/// topic.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(120);
-/// A pause also lasts so many times as long as its scan.
+/// The delay after a topic scan is at least this multiple of the time that the scan took.
 const SCAN_INTERVAL_FACTOR: u32 = 20;
-/// Keys of a page, and most pages of a shard. Partitions behind these are left out: an application may have other data there.
+/// Number of keys per page of a topic scan. At most `PAGES_MAX` pages are read per shard, and any later partitions are
+/// skipped, because an application may store other data in that key range.
 const PAGE_KEYS: usize = 32;
 const PAGES_MAX: usize = 2_000;
 
-/// The schedule of one node's scans. A running scan holds its lock.
+/// The schedule for a node's topic metrics scans. A running scan holds the mutex around the schedule.
 pub(crate) struct ScanSchedule {
     earliest: Instant,
-    /// The next is due now even if no command hints at topics.
+    /// The time at which the next scan is due even if no command suggests that topics are in use.
     latest: Instant,
-    /// The number of such commands before the last one.
+    /// Number of successful `Execute` requests when the last scan started. A change suggests that topics are in use.
     commands: u64,
 }
 
@@ -54,7 +57,7 @@ impl ScanSchedule {
         Arc::new(Mutex::new(Self { earliest: now, latest: now + IDLE_SCAN_INTERVAL, commands: 0 }))
     }
 
-    /// Begins a scan if one is due.
+    /// Starts a background scan of the topics if one is due and none is running.
     pub(crate) fn begin_if_due(schedule: &Arc<Mutex<Self>>, shared: &Arc<Shared>, report: &Report) {
         let Ok(mut schedule) = Arc::clone(schedule).try_lock_owned() else { return };
         let began = Instant::now();
@@ -86,7 +89,7 @@ impl ScanSchedule {
     }
 }
 
-/// A replica at this node. Its reads give `None` if they fail.
+/// A local replica to read topic statistics from. Its methods return `None` if a read fails.
 struct Replica {
     shared: Arc<Shared>,
     shard: ShardId,
@@ -115,7 +118,7 @@ impl Replica {
                 if let Some(figures) = self.partition_stats(&partition).await {
                     table.add(partition.name().0.as_str(), figures);
                 }
-                // The messages follow the head.
+                // Skip the partition's messages, which sort after its head record.
                 range.from = Bytes::from([partition.prefix(), b"\xff"].concat());
             }
 
@@ -147,13 +150,13 @@ impl Replica {
             let page = self.page(partition, &head, index.page_of(group.next)).await?;
             let waiting = stored.count_from(group.next) + page.count_from(group.next) + index.count_after(group.next);
 
-            // The timer of a retry outlasts a message that age or a limit drops.
+            // Cap at the message count: a retry timer remains even if its message is dropped by age or by a limit.
             backlog = u64::max(backlog, messages.min(waiting + pending.clone().count() as u64 + retries));
             dead += group.dead.from(0).filter(|offset| stored.contains(*offset)).count();
             unsettled.extend(pending.chain(stored.from(group.next)).next());
             unsettled.extend(page.from(group.next).next());
         }
-        // A queue keeps all for its first group.
+        // A queue without consumer groups retains all messages for its first group.
         if limits.is_queue && head.groups.is_empty() {
             backlog = messages;
             unsettled = Vec::from_iter(oldest);

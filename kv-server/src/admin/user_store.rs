@@ -1,7 +1,7 @@
-//! Changes users, and records administrative operations: in the meta shard, and in this node's audit log.
+//! Changes users, and records admin operations in both the meta shard and this node's audit log.
 //!
-//! Invariant: once authentication is on, an operation is recorded in the meta shard before it is carried out. One that can't be
-//! recorded is refused.
+//! Invariant: once authentication is on, an operation is recorded in the meta shard before it is executed. An operation
+//! that can't be recorded is rejected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,10 +22,11 @@ use crate::{
     access::Caller, admin::membership, net::dial::PingFrequency, shared::Shared, support::clock, telemetry::audit::Line,
 };
 
-/// Pause before a member is asked again for its confirmation.
+/// Delay before retrying a request for a member to confirm that it stored the user table.
 const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Reads the users, or the audit events.
+/// Reads the user store from the meta shard's leader. Returns the audit events if `wants_acts` is set, and otherwise
+/// the users.
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
     let command = UserStoreCommand::Read(caller.credential.clone(), clock::seconds());
@@ -34,7 +35,8 @@ pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
 }
 
-/// Changes the users, and waits for the members to confirm it, at most until the deadline. The answer has no token yet.
+/// Applies a user change, and waits until all members confirm it or `deadline` passes. The response's `token` is left
+/// empty for the caller to fill in.
 pub(crate) async fn change(
     shared: &Arc<Shared>,
     caller: &Caller,
@@ -68,8 +70,8 @@ pub(crate) async fn change(
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
 }
 
-/// Records an operation, and then carries it out. One without a description is part of an operation that was recorded: the user store
-/// only judges its caller.
+/// Records an admin operation in the audit log, then executes it. If `what` is `None`, the operation is part of one
+/// that was already recorded, and the user store only authorizes the caller.
 pub(crate) async fn run_audited(
     shared: &Arc<Shared>,
     caller: &Caller,
@@ -91,7 +93,7 @@ pub(crate) async fn run_audited(
     let event = event_of(shared, &line);
     let line = shared.security.audit.begin(line);
 
-    // The record comes first, so that no operation takes effect without one.
+    // Write the record first, so that no operation takes effect without one.
     let doing = async {
         if shared.security.users.is_auth_enabled() {
             let command = UserStoreCommand::Record(caller.credential.clone(), event, None);
@@ -113,12 +115,13 @@ pub(crate) async fn run_audited(
     done
 }
 
-/// The members that don't confirm the users of a user store in time. While authentication is off, none has to.
+/// Returns the members that fail to confirm in time that they stored this version of the user table. No confirmation is
+/// needed while authentication is off.
 pub(crate) async fn unconfirmed_members(shared: &Shared, store: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
     if store.enabled { collect_unconfirmed(shared, &store.members, store.version, deadline).await } else { Vec::new() }
 }
 
-/// Refuses at a node that would send or take tokens without TLS.
+/// Checks that this node requires TLS, so that it never sends or accepts tokens in plaintext.
 pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
     if shared.security.requires_tls() {
         return Ok(());
@@ -129,7 +132,7 @@ pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
     )))
 }
 
-/// Checks that authentication can be switched on: every member runs, and requires TLS.
+/// Checks that authentication can be enabled: every member must be running and must require TLS.
 async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant) -> Result<(), Error> {
     let store = read(shared, caller, false).await?;
     if store.enabled {
@@ -149,7 +152,8 @@ async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant)
     )))
 }
 
-/// The members that don't confirm a version in time.
+/// Asks all members concurrently to confirm that they stored `version` of the user table. Returns the members that
+/// don't confirm in time.
 async fn collect_unconfirmed(shared: &Shared, members: &[u64], version: u64, deadline: Instant) -> Vec<u64> {
     let until = deadline.min(Instant::now() + CONFIRM_WAIT);
     let asked = members.iter().map(|&node| async move {
@@ -158,7 +162,8 @@ async fn collect_unconfirmed(shared: &Shared, members: &[u64], version: u64, dea
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Asks a member until it confirms or refuses.
+/// Asks a member to confirm that it stored `version` of the user table, retrying until it confirms (true) or rejects
+/// the request (false).
 async fn request_confirmation(shared: &Shared, node: NodeId, version: u64) -> bool {
     if node == shared.identity.node() {
         shared.security.users.until_stored(version).await;

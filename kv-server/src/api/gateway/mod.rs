@@ -1,12 +1,16 @@
-//! Calls, scans and watches for callers that have no map. gRPC and HTTP both serve them from here.
+//! The gateway routes unary calls, scans and watches for clients that don't have the shard map. Both the gRPC and the
+//! HTTP API use it.
 //!
-//! * `route` finds the replica for a call or a page. `relay` reaches it through a third node. `session_token` has the numbers of sessions.
-//! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
-//! * `scan` merges the pages of shards. `watch` follows their changes. `topics` runs the client's code for topics.
-//! * `snapshot` opens and reads snapshots, for single calls and for scans.
+//! * `route` finds the replica for a call or a scan page. `relay` reaches a replica through a third node.
+//!   `session_token` encodes session ids.
+//! * `reader` enforces a client's permissions and rate limits for as long as its scan or watch is open.
+//! * `scan` merges pages from several shards. `watch` follows their changes. `topics` runs the client library's topic
+//!   code.
+//! * `snapshot` opens and reads snapshots, for unary calls and for scans.
 //!
-//! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
-//! were under way count as unread responses of the caller's connection.
+//! Invariant: while the stream of a scan or watch is not polled, no new requests are sent for it, except those that
+//! start a watch. Responses to requests that were already in flight count as unread responses of the client's
+//! connection.
 
 mod reader;
 mod relay;
@@ -38,12 +42,13 @@ pub(crate) use self::reader::{charge, wait_for_revocation};
 pub(crate) use self::relay::{RemoteOperation, relay_target};
 pub(crate) use self::scan::ScanPages;
 
-/// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
+/// Gives clients access to the whole cluster's data through this node, by routing each request to the right replica.
+/// Clones share their connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct Gateway {
     shared: Arc<Shared>,
     calls: Arc<Forwarder>,
-    /// For waits for messages, which would fill the streams of calls.
+    /// A separate forwarder for topic long polls, which would otherwise fill up the streams for ordinary calls.
     waits: Arc<Forwarder>,
     scans: Arc<ScanDriver>,
     watches: Arc<WatchDriver>,
@@ -67,12 +72,12 @@ impl Gateway {
         }
     }
 
-    /// The same, but only replicas of this node answer calls and scans.
+    /// Restricts the gateway so that calls and scans are served only by this node's own replicas.
     pub(crate) fn local_only(self) -> Self {
         Self { is_local_only: true, ..self }
     }
 
-    /// Runs a single call, and counts it in the metrics. The result has the operation's kind.
+    /// Executes a unary call and records it in the metrics. The result's variant matches the operation's.
     pub(crate) async fn call(
         &self,
         caller: &Caller,
@@ -93,7 +98,7 @@ impl Gateway {
         )
     }
 
-    /// Runs a single call about a snapshot, and counts it in the metrics.
+    /// Executes a unary snapshot call and records it in the metrics.
     pub(crate) async fn snapshot(
         &self,
         caller: &Caller,
@@ -105,7 +110,7 @@ impl Gateway {
         counted.finish(snapshot::call(self, caller, timeout, call).await)
     }
 
-    /// Opens a scan. `timeout` is the time to open or find its snapshot, if it reads one.
+    /// Opens a scan. If the scan reads a snapshot, `timeout` limits the time to open or look up that snapshot.
     pub(crate) async fn scan(
         &self,
         caller: Caller,
@@ -116,7 +121,7 @@ impl Gateway {
         opened.map_err(|error| self.shared.metrics.requests.record_refusal(Method::Scan, error))
     }
 
-    /// Opens a watch. Its stream ends only behind an error, and has no response of the kind `FAILED`.
+    /// Opens a watch. The returned stream ends only after yielding an error, and never yields a `FAILED` response.
     pub(crate) fn watch(
         &self,
         caller: Caller,
@@ -125,7 +130,8 @@ impl Gateway {
         self.watch_multiplexed(Backlog::new(caller.connection()), caller, request)
     }
 
-    /// The same, for one of several watches that have one reader.
+    /// Opens a watch like [`Self::watch`], but shares `backlog` with the other watches that are multiplexed onto the
+    /// same client stream.
     pub(crate) fn watch_multiplexed(
         &self,
         backlog: Arc<Backlog>,
@@ -136,7 +142,7 @@ impl Gateway {
         opened.map_err(|error| self.shared.metrics.requests.record_refusal(Method::Watch, error))
     }
 
-    /// Passes an operation of another node on.
+    /// Relays an operation to its target on behalf of a node that can't reach the target directly.
     pub(crate) async fn relay_operation(&self, remote: RemoteOperation) -> Result<v1::result::Result, Error> {
         let shared = &self.shared;
         let to = remote.to;
@@ -156,7 +162,7 @@ impl Gateway {
         }
     }
 
-    /// The state of the node.
+    /// Returns the node's shared state.
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }

@@ -1,6 +1,7 @@
-//! The caller of an open scan or watch.
+//! Enforces permissions and rate limits on open scans and watches.
 //!
-//! Invariant: the right to the range is decided again for each item. Authentication may have been switched on since the start.
+//! Invariant: the permission to read the range is checked again for each item, because authentication may have been
+//! enabled since the scan or watch started.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,35 +24,36 @@ use crate::{
     telemetry::audit::PendingLine,
 };
 
-/// A scan or a watch.
+/// An open scan or watch, which produces items for a client.
 pub(super) trait Source: Send + 'static {
     type Item: Send;
 
-    /// Its caller.
+    /// Returns the authorized client that reads this scan or watch.
     fn reader(&self) -> &RangeReader;
 
-    /// The next item; `None` at the end.
+    /// Returns the next item, or `None` if there are no more.
     fn next(&mut self) -> impl Future<Output = Result<Option<Self::Item>, Error>> + Send;
 
-    /// It has ended, and is dropped next.
+    /// Called once when the stream finishes or fails, just before the source is dropped.
     fn end(&mut self, error: Option<&Error>);
 }
 
-/// A caller that may read a range.
+/// A client that was authorized to scan or watch a key range.
 pub(super) struct RangeReader {
     shared: Arc<Shared>,
     pub(super) caller: Caller,
     what: &'static str,
     range: KeyRange,
-    /// The caller at the last decision.
+    /// The client's user id as of the last authorization check.
     pub(super) user: UserId,
 }
 
-/// Ends when a caller has lost any right.
+/// A future that resolves to an error when a client loses any of its permissions.
 pub(super) struct RevocationSignal(BoxFuture<'static, Error>);
 
 impl RangeReader {
-    /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
+    /// Admits a client to read `range`, counting this as one operation. If reads are audited, also returns an audit
+    /// line that must be completed with the outcome.
     pub(super) fn admit(
         shared: &Arc<Shared>,
         caller: Caller,
@@ -65,19 +67,20 @@ impl RangeReader {
         Ok((Self { shared: Arc::clone(shared), caller, what, range, user }, revoked, line))
     }
 
-    /// Decides again, and counts so many bytes that the caller is about to get.
+    /// Checks the client's permission again, and charges the `bytes` that it is about to receive to its quota.
     pub(super) fn authorize_and_charge(&mut self, bytes: usize) -> Result<(), Error> {
         let admission = Admission::new(&self.shared.security, &self.caller);
         self.user = admission.user();
         admission.admit_more_bytes(self.what, &self.range, bytes)
     }
 
-    /// Waits until the caller's limit of bytes allows it to read on.
+    /// Waits until the client's byte rate limit allows it to continue reading.
     pub(super) async fn wait_for_byte_quota(&self) {
         wait_for_byte_quota(&self.shared.security, self.user).await;
     }
 
-    /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
+    /// Picks the error to return after the client lost a permission: a denial if it can no longer read this range, and
+    /// otherwise `other`, which makes the client start over.
     fn revocation_error(&self, other: Error) -> Error {
         Admission::new(&self.shared.security, &self.caller)
             .admit_more_bytes(self.what, &self.range, 0)
@@ -92,15 +95,16 @@ async fn wait_for_byte_quota(security: &Security, user: UserId) {
     }
 }
 
-/// Counts bytes that a caller gets beside the items of its scan or watch. Waits first until its limit allows it to read on,
-/// or the node closes.
+/// Charges a client for bytes that it receives in addition to the items of its scan or watch. First waits until the
+/// client's rate limit allows more reading, or the node shuts down.
 pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
     let user = Admission::new(&shared.security, caller).user();
     shared.lifecycle.closing.run_until_cancelled(wait_for_byte_quota(&shared.security, user)).await;
     shared.security.users.meter(user).iter().for_each(|meter| meter.charge_bytes(bytes));
 }
 
-/// The items of a source, until the node closes or the caller loses a right.
+/// Turns a scan or watch into a stream of its items. The stream fails if the node shuts down or the client loses a
+/// permission.
 pub(super) fn items<S: Source>(source: S, revoked: RevocationSignal) -> BoxStream<'static, Result<S::Item, Error>> {
     let step = |open: Option<Box<(S, RevocationSignal)>>| async move {
         let mut open = open?;
@@ -127,12 +131,14 @@ pub(super) fn items<S: Source>(source: S, revoked: RevocationSignal) -> BoxStrea
     stream::unfold(Some(Box::new((source, revoked))), step).fuse().boxed()
 }
 
-/// Waits until a caller that only reads has lost any of the rights that it has now.
+/// Returns a future that resolves when a read-only client loses any of its current permissions. The resulting error has
+/// the outcome `NotApplied`.
 pub(crate) fn wait_for_revocation(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
     wait_for_revocation_with(Outcome::NotApplied, shared, caller)
 }
 
-/// The same for any caller. The error has this outcome.
+/// Returns a future that resolves when a client loses any of its current permissions. The resulting error has the given
+/// `outcome`.
 pub(super) fn wait_for_revocation_with(
     outcome: Outcome,
     shared: &Arc<Shared>,
@@ -145,7 +151,7 @@ pub(super) fn wait_for_revocation_with(
     let caller = caller.clone();
     let mut waits =
         async move { caller.until_revoked(&shared.security, &shared.view).await.with_outcome(outcome) }.boxed();
-    // The first poll notes the rights. A stream may be polled much later than it was opened.
+    // Poll once now to capture the current permissions. The stream may first be polled long after it was opened.
     match (&mut waits).now_or_never() {
         Some(error) => std::future::ready(error).boxed(),
         None => waits,

@@ -1,9 +1,10 @@
-//! The way to a node that this one can't reach, through a third node.
+//! Relays requests through a third node when this node can't reach the target directly.
 //!
-//! Raft goes on while a leader reaches a majority, so a node may be cut off from a leader for hours. It then sends its calls to
-//! another node with the id of the leader in place of the epoch. That node passes them on as they are.
+//! Raft keeps working as long as the leader reaches a quorum, so a node can be partitioned from a leader for hours. The
+//! node then sends its requests to another node, with the leader's id in the epoch field. That node forwards them
+//! unchanged.
 //!
-//! Invariant: a call takes at most one detour, and only if it has not been sent directly.
+//! Invariant: a request is relayed at most once, and only if it was not sent directly.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,29 +27,30 @@ use crate::{
     shared::{Shared, view::ClusterView},
 };
 
-/// Marks an epoch that is the id of a node. No row has such an epoch.
+/// Flag bit that marks a request's epoch field as holding the id of the node to relay to. No real shard epoch has this
+/// bit set.
 const RELAY_FLAG: u64 = 1 << 63;
 
-/// The node to which an operation with this epoch is to be passed on.
+/// Decodes the relay target from a request's epoch field. Returns `None` if the field holds an ordinary shard epoch.
 pub(crate) fn relay_target(epoch: u64) -> Option<NodeId> {
     epoch.checked_sub(RELAY_FLAG).map(NodeId)
 }
 
-/// An operation for a replica at another node.
+/// An operation to be sent to a replica on another node.
 #[derive(Clone)]
 pub(crate) struct RemoteOperation {
     pub(crate) to: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) user: UserId,
     pub(crate) call: v1::op::Operation,
-    /// The time to wait for the answer.
+    /// How long to wait for the response.
     pub(crate) timeout: Duration,
-    /// Whether the wait ends sooner if the node sends nothing at all.
+    /// Whether to fail before the timeout if the remote node sends nothing at all.
     pub(crate) fails_if_unresponsive: bool,
 }
 
 impl RemoteOperation {
-    /// Sends it to its node, or through another one if that can't be reached.
+    /// Sends the operation to its target node, relaying it through a third node if the target is unreachable.
     pub(super) async fn send(
         self,
         epoch: Epoch,
@@ -61,7 +63,7 @@ impl RemoteOperation {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
                 && shared.peering.starts.is_connected(*node)
         };
-        // Older builds pass nothing on.
+        // Older builds don't support relaying.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
         let relay_node =
             || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_relay_candidate).collect::<Vec<_>>());
@@ -70,7 +72,7 @@ impl RemoteOperation {
         let through = match (!shared.peering.starts.is_connected(to)).then(relay_node).flatten() {
             Some(through) => through,
             None => {
-                // A detour follows only if the call was never sent, so that it can't take effect twice.
+                // Relay only if the request was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
                 let result = remote.clone().send_to(to, epoch, (shared, &map), forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(relay_node).flatten() {
@@ -86,7 +88,7 @@ impl RemoteOperation {
         remote.send_to(through, Epoch(RELAY_FLAG + to.0), (shared, &map), forwarder).await
     }
 
-    /// Sends it on the stream to one node.
+    /// Sends the operation directly to `node` on the forwarder's stream.
     pub(super) async fn send_to(
         self,
         node: NodeId,
@@ -126,12 +128,13 @@ impl RemoteOperation {
     }
 }
 
-/// Whether the error is that of the connection. A node that answers without a leader also says when to ask again.
+/// Checks whether an error is a connection failure, meaning that the request was never sent. A node that responds but
+/// has no leader returns the same error kind, but with a retry delay.
 fn was_not_sent(error: &Error) -> bool {
     (error.kind(), error.outcome()) == (ErrorKind::NoQuorum, Outcome::NotApplied) && error.retry_after_ms().is_none()
 }
 
-/// New streams to the other nodes.
+/// Creates a forwarder with its own streams to the other nodes.
 pub(super) fn forwarder(shared: &Shared) -> Forwarder {
     Forwarder::with_dialer(Arc::new(MemberDialer {
         dialer: Arc::clone(&shared.dialer),
@@ -139,7 +142,7 @@ pub(super) fn forwarder(shared: &Shared) -> Forwarder {
     }))
 }
 
-/// Connects to the nodes to which calls of clients are passed on.
+/// Opens the connections over which client requests are forwarded to other cluster members.
 struct MemberDialer {
     dialer: Arc<Dialer>,
     view: Arc<ClusterView>,

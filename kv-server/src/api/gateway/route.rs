@@ -1,7 +1,8 @@
-//! Single calls. Any node accepts them and finds the leader, so that simple clients need no map.
+//! Routing of unary calls. Any node accepts them and finds the shard's leader, so simple clients don't need the shard
+//! map.
 //!
-//! A call is answered here if a replica of its shard leads here. Otherwise it is forwarded to the leader on a batch
-//! stream, together with other calls. [`Relay`] decides which node is asked, and whether another one is.
+//! A call is served locally if this node leads its shard. Otherwise it is forwarded to the leader on a batch stream
+//! that it shares with other calls. [`Relay`] decides which node to try and whether to retry on another.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -30,7 +31,7 @@ use crate::{
     support::clock,
 };
 
-/// The way of a call or a page to a replica.
+/// Routes one call or scan page to a replica, retrying until a deadline.
 #[derive(Clone, Copy)]
 pub(super) struct Route<'a> {
     pub(super) shared: &'a Arc<Shared>,
@@ -40,11 +41,11 @@ pub(super) struct Route<'a> {
     pub(super) user: UserId,
 }
 
-/// The answer of a replica.
+/// The response of a local or remote replica.
 pub(super) enum Reply {
-    /// Of one at this node.
+    /// The response of a replica on this node.
     Local(Answer),
-    /// Of one at another node.
+    /// The response of a remote replica, still in wire format.
     Remote(v1::result::Result),
 }
 
@@ -66,7 +67,7 @@ impl Reply {
 }
 
 impl<'a> Route<'a> {
-    /// A route for so long, and at most for [`DEADLINE_MAX`].
+    /// Creates a route whose deadline is `timeout` from now, capped at [`DEADLINE_MAX`].
     pub(super) fn new(
         shared: &'a Arc<Shared>,
         forwarder: &'a Forwarder,
@@ -77,7 +78,7 @@ impl<'a> Route<'a> {
         Self { shared, user: UserId::NOBODY, forwarder, deadline, is_local_only }
     }
 
-    /// Admits and runs a single call. The result has the operation's kind.
+    /// Admits and executes a unary call. The result's variant matches the operation's.
     pub(super) async fn call(
         mut self,
         caller: &Caller,
@@ -96,7 +97,7 @@ impl<'a> Route<'a> {
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
-        // Another node must get a wait as it was admitted.
+        // Admission may have changed the long poll, and a remote node must receive the admitted version.
         if let (v1::op::Operation::AwaitMessages(sent), Operation::AwaitMessages(admitted)) = (&mut call, &operation) {
             sent.last_hash = admitted.last_hash;
         }
@@ -130,7 +131,8 @@ impl<'a> Route<'a> {
         Ok(answer)
     }
 
-    /// Runs an admitted operation at the shard that has a position. `call` is its form for other nodes.
+    /// Executes an admitted operation on the shard that owns the ring position `key`, with retries. `call` is the same
+    /// operation in wire format, for forwarding to other nodes.
     pub(super) async fn ask(
         &self,
         key: Position,
@@ -180,8 +182,8 @@ impl<'a> Route<'a> {
                 ErrorKind::Conflict | ErrorKind::SessionExpired | ErrorKind::Overloaded => {
                     self.remember_leader(kind, row, node, true);
                 }
-                // These errors say something about the call and nothing about the node: its deadline passed, or it is
-                // invalid.
+                // These errors concern the request (its deadline passed, or it is invalid), and say nothing about the
+                // node.
                 ErrorKind::Timeout | ErrorKind::Invalid => {}
                 _ => self.remember_leader(kind, row, node, false),
             }
@@ -197,8 +199,8 @@ impl<'a> Route<'a> {
         }
     }
 
-    /// Returns the remote node to ask first. That is the known leader, unless any replica may serve the read. Such a read
-    /// prefers a reachable replica that has not failed recently, and then one in this node's zone.
+    /// Returns the remote node to try first. This is the shard's known leader, unless any replica can serve the read.
+    /// Such a read prefers a reachable replica that hasn't failed recently, and then one in this node's zone.
     fn preferred_node(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
         let map = self.shared.view.known_map()?;
         let Some(row) = map.row_at(key) else { return Ok(None) };
@@ -215,14 +217,15 @@ impl<'a> Route<'a> {
         let rank = |node: &NodeId| {
             let is_avoided = self.shared.view.failed_reads.is_avoided(*node, now);
             let is_near = map.map().share_zone(own, *node);
-            // Reads are spread over the near replicas. Among remote ones, the first replica of the shard wins.
+            // Spread reads over the replicas in this zone. Among those in other zones, pick the shard's first replica.
             (is_avoided, !is_near, if is_near { fastrand::u32(..) } else { 0 })
         };
         let replicas = row.replicas.iter().map(|place| place.node);
         Ok(replicas.filter(|node| self.shared.peering.starts.is_connected(*node)).min_by_key(rank))
     }
 
-    /// Remembers which node answers as the leader of a shard, unless a replica here knows better.
+    /// Records in the leader cache whether `node` responded as the shard's leader. Does nothing if this node has a
+    /// replica of the shard, since that replica has better information.
     fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
         if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.identity.node()).is_none() {
             self.shared.view.leaders.record_response(row.shard, node, leads);
@@ -244,16 +247,16 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Retries a get once its connection has memory for a value of `bytes`. A waiting get holds no value. `get` makes one
-/// attempt with the given deadline.
+/// Retries a get once the connection's memory budget can hold a value of size `bytes`. No value is kept in memory while
+/// waiting. `get` makes one attempt with the given deadline.
 pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
     connection: &ConnectionState,
     mut bytes: usize,
     mut deadline: Time,
     get: impl Fn(Time) -> F,
 ) -> Result<v1::result::Result, Error> {
-    // A gRPC call ends at its caller's deadline anyway. Without one, the time in which the caller reads its other
-    // answers must not count against the default.
+    // A gRPC call is cancelled at the client's deadline anyway. If the client set none, the time it spends reading its
+    // other responses must not count against the default deadline.
     let left_micros = deadline.micros_since(clock::now());
     let is_grpc = connection.speaks_http2();
     let end = Instant::now() + if is_grpc { DEADLINE_MAX } else { Duration::from_micros(left_micros) };
@@ -273,7 +276,8 @@ pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Resu
     Err(no_memory_for_value())
 }
 
-/// The bytes for which a get must wait, unless its result can be sent.
+/// Returns how many bytes of the connection's memory budget a get must wait for before it is retried, or `None` if
+/// `result` can be sent as it is.
 pub(super) fn bytes_to_wait_for(
     connection: &ConnectionState,
     result: &Result<v1::result::Result, Error>,
@@ -283,7 +287,7 @@ pub(super) fn bytes_to_wait_for(
         Ok(answer) => {
             Some(read_bytes(answer)).filter(|bytes| *bytes > reserved_bytes && !connection.admits_value(*bytes))
         }
-        // The replica has too many values under way, and does not say how long this one is.
+        // The replica has too many values in flight and doesn't report this value's size, so assume the maximum.
         Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_IMMEDIATELY_MS) => {
             Some(VALUE_BYTES_MAX)
         }
@@ -305,7 +309,7 @@ mod tests {
     async fn a_write_that_runs_out_of_time_is_answered_by_the_node_and_not_by_its_transport() {
         let cluster = TestCluster::start(1).await.unwrap();
         cluster.faults(1).unwrap().stall_log();
-        // This test uses h2 directly, since tonic's client would end the call by itself.
+        // Use h2 directly, because tonic's client would time out the call itself.
         let socket = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
         let (mut calls, connection) = h2::client::handshake(socket).await.unwrap();
         tokio::spawn(connection);

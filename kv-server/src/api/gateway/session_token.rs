@@ -1,16 +1,16 @@
-//! The numbers by which single calls name a session.
+//! Session ids for unary calls, which also encode the shard.
 //!
-//! Each shard numbers its sessions from 1, so two sessions of different shards often have the same number. A client
-//! that sends single calls does not see shards. If it used its session for a key of another shard, its write could take
-//! a sequence number of another client's session there. That client would get the result of this write for its own,
-//! which would never be executed. So the number that `OpenSession` returns also contains the shard, and a write to a
-//! key of another shard is refused.
+//! Each shard numbers its sessions from 1, so sessions of different shards often have the same id. A client that uses
+//! unary calls is unaware of shards. If it used its session for a key in another shard, its write could consume a
+//! sequence number of another client's session there. That other client would then receive this write's result as its
+//! own, and its own write would never be executed. The id that `OpenSession` returns therefore includes the shard, and
+//! a write to a key in another shard is rejected.
 //!
-//! This concerns the shards of the founding. One that is split off inherits their sessions, so a key counts for the shard
-//! that had it at the founding. The sessions that the new shard opens have its id in their numbers already. No other
-//! session has such a number, and it passes unchanged.
+//! This applies to the shards that were created at bootstrap. A shard created by a split inherits its parent's
+//! sessions, so a key is attributed to the shard that owned it at bootstrap. Sessions opened by the new shard already
+//! include that shard's id. Their ids are unique, and pass through unchanged.
 //!
-//! Numbers without a shard are those of batch streams, whose clients choose the shard themselves. Single calls accept
+//! Session ids without a shard come from batch streams, whose clients choose the shard themselves. Unary calls accept
 //! them too.
 
 use kv_core::{
@@ -22,12 +22,12 @@ use kv_proto::v1::{op::Operation, result};
 
 use crate::convert::stamp_of;
 
-/// The shard that had a position at the founding of a cluster with so many shards.
+/// Returns the shard that owned a ring position when the cluster was bootstrapped with `initial_shards` shards.
 pub(super) fn initial_shard(position: Position, initial_shards: u32) -> ShardId {
     ShardId(((u128::from(position.0) * u128::from(initial_shards)) >> 64) as u64 + 1)
 }
 
-/// Adds the shard to the number of a session that was opened there.
+/// Encodes `shard` into the session id of an `OpenSession` response. Other responses are left unchanged.
 pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
     if let result::Result::OpenSession(opened) = answer
         && opened.session >> SESSION_BITS == 0
@@ -37,10 +37,10 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
     }
 }
 
-/// Reduces the session of a write to its number within the key's shard.
+/// Strips the shard from a write's session id, leaving the id that `shard` knows the session by.
 ///
 /// # Errors
-/// If the session was opened in another shard.
+/// Fails if the session was opened in a different shard.
 pub(super) fn take_shard(call: &mut Operation, shard: ShardId, initial_shards: u32) -> Result<(), Error> {
     if let Some(stamp) =
         stamp_of(call).filter(|stamp| (1..=u64::from(initial_shards)).contains(&(stamp.session >> SESSION_BITS)))

@@ -1,9 +1,11 @@
-//! Topics for callers that have no map. The node runs the client's own code, and each operation of that is a single call
-//! of the caller. So rights, limits, metrics and the audit log apply as for a client.
+//! Topic requests for clients that don't have the shard map. The node runs the client library's topic code, and
+//! executes each resulting operation as a unary call on behalf of the client. Permissions, rate limits, metrics and the
+//! audit log therefore apply as they do for a native client.
 //!
-//! A subscription or a claim is a *reader*. It has one of the node's permits, and its messages count as unread responses
-//! of its connection. A claim waits with a large message while that memory is tight: if the node closed the connection
-//! for it, the message would lose an attempt unseen.
+//! Subscriptions and claims are called *readers*. Each reader holds one of the node's permits, and its messages count
+//! as unread responses of its connection. While that memory is scarce, a claim waits before it returns a large message:
+//! if the node closed the connection to free memory, the message would use up a delivery attempt without ever being
+//! seen.
 
 use std::{
     fmt,
@@ -46,30 +48,35 @@ use crate::{
     support::{locks::lock, stop::stopping},
 };
 
-/// Most bytes of the messages of one claim.
+/// Maximum total size in bytes of the messages returned by one claim.
 const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// All subscriptions together read ahead about one part in so many of the memory for clients.
+/// The combined read-ahead budget of all subscriptions is about the client memory limit divided by this number.
 const READ_AHEAD_DIVISOR: usize = 8;
-/// Longest silence of a subscription. Proxies end idle streams, and only a write shows that a caller has vanished.
+/// Maximum time that a subscription goes without sending an item. Proxies close idle streams, and only a write reveals
+/// that a client has disappeared.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The pause that is advised at a full topic, and when all permits are taken.
+/// Retry delay in milliseconds suggested to clients when a topic is full or the node has no capacity for another
+/// subscription or claim.
 const RETRY_MILLIS: u64 = 1_000;
 
-/// An item of a subscription, and the position behind it. The first has only its position, as has one after each [`KEEPALIVE_INTERVAL`].
+/// An item of a subscription stream, and the position to resume from after it. The first item has only a position, as
+/// do the keepalives sent after each idle [`KEEPALIVE_INTERVAL`].
 pub(crate) type SubscriptionItem = (Option<Received>, String);
 
 impl Gateway {
-    /// A client for one request of this caller. Each operation has this time.
+    /// Creates an in-process client that executes one request on behalf of `caller`. `time` is the timeout for each of
+    /// its operations.
     pub(crate) fn client(&self, caller: Caller, time: Duration) -> Client {
         Client::relayed(GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
     }
 
-    /// Runs a publish of this caller's [client](Self::client), without a read if the topic's layout is known.
+    /// Executes a publish that was built with the caller's [client](Self::client). Skips reading the topic's layout if
+    /// it is cached.
     pub(crate) async fn publish(&self, caller: &Caller, publish: Publish) -> kv_client::Result<Published> {
         self.layouts.publish(publish, |key| Admission::new(&self.shared.security, caller).may_read(key)).await
     }
 
-    /// The level of the cluster, as far as this node knows.
+    /// Returns the cluster's feature level according to this node's shard map.
     pub(crate) fn level(&self) -> Level {
         self.shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
     }
@@ -93,7 +100,7 @@ impl Gateway {
         Ok((Client::relayed(agent, time), reader))
     }
 
-    /// Opens a subscription. Its stream ends only behind an error.
+    /// Opens a topic subscription. The returned stream ends only after yielding an error.
     pub(crate) async fn subscribe(
         &self,
         caller: Caller,
@@ -114,7 +121,8 @@ impl Gateway {
         Ok(stream::iter([first]).chain(rest).boxed())
     }
 
-    /// Claims messages, and waits if there are none. They count as unread until `answer` has made the response.
+    /// Claims messages from a topic, waiting if none are available. The messages count as unread responses until
+    /// `answer` has built the response.
     pub(crate) async fn claim<T>(
         &self,
         caller: Caller,
@@ -122,7 +130,8 @@ impl Gateway {
         request: v1::ClaimRequest,
         answer: impl FnOnce(&[Delivery]) -> T,
     ) -> kv_client::Result<T> {
-        // A claim that finds nothing only reads, and would hide from its caller that it lacks the right.
+        // Check the write permission up front. A claim that finds nothing only reads, so the client wouldn't notice
+        // that the permission is missing.
         let prefix = format!("{TOPICS}{}/", Name::new(request.topic.clone())?);
         Admission::new(&self.shared.security, &caller).check_write("topic_claim", prefix.as_bytes())?;
 
@@ -137,7 +146,7 @@ impl Gateway {
     }
 }
 
-/// Reads the ids of the deliveries in an acknowledgement.
+/// Parses the delivery ids in an acknowledgement. Fails unless there are between 1 and `BATCH_MAX` ids.
 pub(crate) fn delivery_ids(ids: &[impl AsRef<str>]) -> kv_client::Result<Vec<DeliveryId>> {
     if !(1..=BATCH_MAX).contains(&ids.len()) {
         return Err(Error::invalid(format!("an acknowledgement has the ids of 1 to {BATCH_MAX} deliveries")).into());
@@ -145,27 +154,27 @@ pub(crate) fn delivery_ids(ids: &[impl AsRef<str>]) -> kv_client::Result<Vec<Del
     ids.iter().map(|id| id.as_ref().parse()).collect()
 }
 
-/// The texts of such ids.
+/// Formats delivery ids as strings.
 pub(crate) fn id_texts(ids: &[DeliveryId]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
-/// The failure that a request describes.
+/// Builds a negative acknowledgement from a request's failure reason, optional retry delay and dead-letter flag.
 pub(crate) fn nack(reason: &str, pause: Option<Duration>, is_dead: bool) -> Nack {
     let nack = pause.into_iter().fold(Nack::new(reason), Nack::retry_after);
     if is_dead { nack.dead() } else { nack }
 }
 
-/// A failed request on a topic. The wire has no kinds for the first three, so gRPC and HTTP tell them by their statuses.
-/// Those three have had no effect, and carry their message.
+/// The error of a topic request. The wire protocol has no error kinds for the first three variants, so gRPC and HTTP
+/// report them through status codes. Those three carry an error message, and mean that the request had no effect.
 pub(crate) enum TopicError {
-    /// There is no such topic or group.
+    /// The topic or consumer group doesn't exist.
     NotFound(String),
-    /// The topic exists already.
+    /// The topic already exists.
     Conflict(String),
-    /// The position is from before a deletion or a restore of the topic.
+    /// The requested position predates a deletion or a restore of the topic.
     HistoryLost(String),
-    /// An error that a call on keys could have too.
+    /// A general error that key-value requests can also return.
     Other(Error),
 }
 
@@ -181,7 +190,7 @@ impl From<kv_client::Error> for TopicError {
     }
 }
 
-/// An error of the client as the nearest kind of the wire.
+/// Converts a client library error to the closest error kind of the wire protocol.
 fn wire_error(error: &kv_client::Error) -> Error {
     use kv_client::ErrorKind as Kind;
     let message = error.message().to_owned();
@@ -215,7 +224,7 @@ struct TopicReader {
 struct Subscription {
     subscriber: Subscriber,
     reader: Arc<TopicReader>,
-    /// Ends when the node closes, or the caller loses a right.
+    /// Resolves when the node shuts down or the client loses a permission.
     ended: BoxFuture<'static, Error>,
 }
 
@@ -225,7 +234,7 @@ impl Subscription {
             if let Some(at_hand) = self.subscriber.next().now_or_never() {
                 return at_hand;
             }
-            // Its last batch is given out.
+            // The previous batch was fully delivered, so release its memory charge.
             lock(&self.reader.unread).set(0);
             self.subscriber.next().await
         };
@@ -237,11 +246,11 @@ impl Subscription {
     }
 }
 
-/// Runs the operations of one request.
+/// Executes the operations of one topic request through the gateway, on behalf of the client.
 struct GatewayRelay {
     gateway: Gateway,
     caller: Caller,
-    /// Whether one has succeeded.
+    /// Whether any operation of the request has succeeded yet.
     has_begun: AtomicBool,
     reader: Option<Arc<TopicReader>>,
 }
@@ -252,15 +261,16 @@ impl GatewayRelay {
         let closing = &self.gateway.shared.lifecycle.closing;
         let is_read = Method::of_wire(Some(&call)).effect() == Effect::Read;
         let answer = match call {
-            // Most waits end by being dropped, which the metrics would count as a failure.
+            // Bypass the metrics. Most long polls end by being dropped, which would count as a failure.
             Operation::AwaitMessages(_) => {
                 let wait =
                     Route::new(&gateway.shared, &gateway.waits, time, gateway.is_local_only).call(&self.caller, call);
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
-            // This ends a claim that waits. One that has its offsets still reads their messages.
+            // Stop a waiting claim at shutdown. A claim that already has its offsets still reads their messages.
             Operation::Execute(request) if is_claim(&request) && closing.is_cancelled() => Err(stopping()),
-            // A subscriber drops the reads beyond its bound of bytes. In a task they end by themselves, and are no failures either.
+            // A subscriber drops reads that exceed its byte budget. In a separate task they run to completion, so they
+            // don't count as failures either.
             Operation::Get(_) if self.reader.is_some() => {
                 let gateway = gateway.clone();
                 let caller = self.caller.clone();
@@ -272,15 +282,16 @@ impl GatewayRelay {
         answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })
     }
 
-    /// Whether this is a claim, and the memory for clients is too tight for a message of `bytes`.
+    /// Returns whether this request is a claim and client memory is too scarce for a message of size `bytes`.
     fn is_too_large_for_claim(&self, bytes: usize) -> bool {
         let memory = &self.gateway.shared.clients.memory;
         self.reader.as_ref().is_some_and(|reader| reader.is_claim)
             && (memory.is_tight_for(bytes) || (bytes >= SMALL_VALUE_BYTES && memory.is_near_limit_with(bytes)))
     }
 
-    /// The user's limit refuses a request at its first operation, and slows the later ones down. Otherwise a request with
-    /// more operations than the limit allows in a second could never succeed.
+    /// Returns the backoff before retrying an operation that failed with `error`, or `None` if the request should fail.
+    /// A rate limit rejects a request at its first operation, but only delays later ones. Otherwise a request with more
+    /// operations than the limit allows per second could never succeed.
     fn backoff_after(&self, error: &Error) -> Option<Duration> {
         let is_deferred = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
         let millis = error.retry_after_ms().filter(|_| is_deferred && self.has_begun.load(Ordering::Relaxed))?;
@@ -301,15 +312,16 @@ impl Relay for GatewayRelay {
         Box::pin(async move {
             let answer = loop {
                 match self.call_once(call.clone(), end.duration_since(Instant::now())).await {
-                    // A claim drops a message that doesn't fit, and reads it again once earlier responses are sent.
+                    // A claim drops a message that doesn't fit, and reads it again once earlier responses have been
+                    // sent.
                     Ok(answer @ (Answered::Get(_) | Answered::Messages(_)))
                         if self.is_too_large_for_claim(read_bytes(&answer)) =>
                     {
                         let bytes = read_bytes(&answer);
                         drop(answer);
                         while self.is_too_large_for_claim(bytes) {
-                            // Claims that hold part of their batch would wait for each other. Every claim holds
-                            // a few bytes of metadata.
+                            // Claims that hold part of their batch would wait for each other. The threshold ignores the
+                            // few bytes of metadata that every claim holds.
                             let holds_messages =
                                 self.reader.iter().any(|reader| lock(&reader.unread).bytes() >= SMALL_VALUE_BYTES);
                             if holds_messages || Instant::now() + time / 4 >= end {

@@ -1,7 +1,8 @@
-//! The spans of a single call on its way to a replica.
+//! Tracing spans for a unary call on its way to a replica.
 //!
-//! An operation on a batch stream has no field for a trace, since every operation would pay for it. So a traced call is passed
-//! on in a stream of its own, with the trace in the stream's metadata. These streams share one connection to each node.
+//! Operations on a batch stream have no field for a trace context, because every operation would pay for it. A traced
+//! call is therefore forwarded on its own stream, with the trace context in the stream's metadata. These streams share
+//! one connection per node.
 
 use std::sync::Arc;
 
@@ -27,14 +28,15 @@ use crate::{
     telemetry::traces::{Trace, span},
 };
 
-/// Asks a replica here. For a sync write the span ends when the leader has committed and applied it.
+/// Executes a request on a local replica inside a tracing span. For a synchronous write, the span ends when the leader
+/// has committed and applied the write.
 pub(crate) async fn ask_local(shared: &Shared, request: Request) -> Result<Answer, Error> {
     let name = if method_of(&request.operation).effect() == Effect::Read { "read" } else { "commit" };
     let shard = Some(("kv.shard", request.shard.0));
     span((name, SpanKind::Internal), shared.identity.node(), shard, shared.inbox.call(request)).await
 }
 
-/// Passes a call on as [`Forwarder::call_for`] does, with the trace of this task.
+/// Forwards a call like [`Forwarder::call_for`], and propagates the current task's trace context.
 pub(super) async fn forward(
     shared: &Shared,
     user: UserId,

@@ -1,4 +1,4 @@
-//! The services `Access`, for administrators, and `PeerAccess`, for members.
+//! The gRPC services `Access`, for administrators, and `PeerAccess`, for cluster members.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,12 +22,12 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// How long a list of the users waits for the members to confirm them.
+/// How long a `ListUsers` request waits for the members to confirm that they stored the user table.
 const LIST_WAIT: Duration = Duration::from_secs(1);
-/// Longest overlap of two tokens, in seconds: a year. A longer one is refused.
+/// Maximum time in seconds (one year) that an old token stays valid after rotation. A longer overlap is rejected.
 const OVERLAP_SECONDS_MAX: u64 = 366 * 24 * 3_600;
 
-/// Both services.
+/// Implements the `Access` and `PeerAccess` gRPC services.
 pub(super) struct AccessService {
     pub(super) shared: Arc<Shared>,
 }
@@ -39,7 +39,7 @@ impl AccessService {
     }
 }
 
-/// The methods of the service `Access`.
+/// Handlers for the `Access` gRPC service.
 impl AccessService {
     pub(super) async fn change_user(
         self: Arc<Self>,
@@ -81,7 +81,7 @@ impl AccessService {
     }
 }
 
-/// The methods of the service `PeerAccess`.
+/// Handlers for the `PeerAccess` gRPC service.
 impl AccessService {
     pub(super) async fn apply(
         self: Arc<Self>,
@@ -110,13 +110,14 @@ impl AccessService {
     }
 }
 
-/// The time by which the answer must leave. A token that comes later is lost.
+/// Returns the deadline for responding to a request. A new token in a response sent after the deadline would be lost.
 fn deadline_of<T>(request: &Request<T>) -> Instant {
     let named = request.metadata().get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
     Instant::now() + named.unwrap_or(DEADLINE_MAX).min(DEADLINE_MAX)
 }
 
-/// The change that a request asks for, with its new token or an empty one.
+/// Converts a request to a user change. Also returns the newly generated token, which is empty if the change doesn't
+/// need one.
 fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> Result<(String, UserChange), Error> {
     match change {
         Some(Change::Add(rights)) => {

@@ -1,4 +1,4 @@
-//! The service `Backup`. It gives each request to this node's replica; the caller leads the backup or the restore.
+//! The `Backup` gRPC service. It passes each request to a local replica. The client coordinates the backup or restore.
 
 use std::sync::Arc;
 
@@ -28,12 +28,12 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// The service.
+/// Implements the `Backup` gRPC service.
 pub(super) struct BackupService {
     pub(super) shared: Arc<Shared>,
 }
 
-/// The methods of the service `Backup`.
+/// Handlers for the `Backup` gRPC service.
 impl BackupService {
     pub(super) async fn run_steps(
         self: Arc<Self>,

@@ -1,5 +1,5 @@
-//! The service `Cluster`: the map and its changes, the status of this node, transfers of leadership, and operations that
-//! change the members or move replicas.
+//! The `Cluster` gRPC service: the shard map and its updates, this node's status, leadership transfers, and operations
+//! that change the membership or move replicas.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,15 +31,15 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// Time limit for a transfer to start.
+/// Timeout for a leadership transfer to start.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The service.
+/// Implements the `Cluster` gRPC service.
 pub(super) struct ClusterService {
     pub(super) shared: Arc<Shared>,
 }
 
-/// The methods of the service `Cluster`.
+/// Handlers for the `Cluster` gRPC service.
 impl ClusterService {
     pub(super) async fn topology(
         self: Arc<Self>,
@@ -58,7 +58,7 @@ impl ClusterService {
         let closing = shared.lifecycle.closing.clone().cancelled_owned();
         let own = Arc::clone(&shared);
         let caller = Caller::of(request.extensions());
-        // An error ends the stream.
+        // Yielding an error terminates the stream.
         let revoked = stream::once(async move {
             Err(error_to_status(&Error::denied(
                 caller.until_revoked(&own.security, &own.view).await.message().to_owned(),
@@ -196,7 +196,8 @@ impl ClusterService {
 }
 
 impl ClusterService {
-    /// Has an operation carried out.
+    /// Audits and executes an admin operation. Fails as an unknown method if this node's build doesn't support such
+    /// operations.
     async fn change(
         &self,
         caller: &Caller,
@@ -210,8 +211,8 @@ impl ClusterService {
         self.change_with_audit(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
     }
 
-    /// Records an operation and does it. Without a description it is part of an operation that was recorded. It counts as a request at
-    /// the node that its client asked.
+    /// Records an admin operation in the audit log, then runs `work`. If `what` is `None`, the operation is part of one
+    /// that was already recorded. The metrics count it as a client request only on the node that the client contacted.
     async fn change_with_audit(
         &self,
         caller: &Caller,
@@ -232,14 +233,14 @@ impl ClusterService {
     }
 }
 
-/// Whether a plan only takes a shard off nodes that are being removed. The client that has requested a removal gives one for
-/// each shard that has to shrink.
+/// Checks whether a replica plan only moves a shard off nodes that are being removed. A client that requested a node
+/// removal submits such a plan for each shard that has to shrink.
 fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
     let Some(row) = map.row(ShardId(plan.shard)) else { return false };
     let is_leaving = |node: &NodeId| map.members.standing(*node) == Standing::Leaving;
     let (leaving, staying): (Vec<_>, Vec<_>) = row.nodes().into_iter().partition(is_leaving);
     let is_planned = |node: &NodeId| plan.nodes.contains(&node.0);
-    // The cluster was faster than the client, and will refuse the plan.
+    // The cluster changed the shard before the client's plan arrived, and will reject the plan.
     let is_late = plan.epoch < row.epoch.0 && map.members.standings.keys().any(is_leaving);
     let shrinks = plan.nodes.len() < row.replicas.len();
     is_late || (shrinks && !leaving.iter().any(is_planned) && staying.iter().all(is_planned))

@@ -1,8 +1,8 @@
-//! The gRPC health service, which reports whether this node serves requests.
+//! The gRPC health service, which reports whether this node is serving requests.
 //!
-//! Clients ask about one of our services, or about all of them with an empty name. A watch of any other name stays open
-//! and reports the service as unknown, as the protocol requires: a watching client would take an error for a server
-//! without health checks.
+//! Clients query one of our services by name, or all of them with an empty name. A watch on any other name stays open
+//! and reports the service as unknown, as the protocol requires: a watching client would take an error to mean that the
+//! server doesn't support health checks.
 
 use std::{future::ready, pin::Pin, sync::Arc};
 
@@ -16,11 +16,11 @@ use tonic_health::pb::{
 
 use crate::shared::lifecycle::Lifecycle;
 
-/// The services that the port has beside kv's own.
+/// The standard gRPC services that the client port offers in addition to kv's own.
 const STANDARD_SERVICES: [&str; 3] =
     ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
 
-/// The service.
+/// Implements the standard gRPC health checking service.
 pub(super) struct HealthService {
     pub(super) lifecycle: Arc<Lifecycle>,
 }
@@ -46,7 +46,7 @@ impl Health for HealthService {
         let mut told = None;
         let changes = WatchStream::new(self.lifecycle.subscribe()).filter_map(move |unready| {
             let status = status(unready.as_deref());
-            // A changed reason alone is not reported.
+            // Report only status changes, not changes in the reason for being unready.
             ready((told.replace(status) != Some(status)).then(|| Ok(answer(status))))
         });
         Ok(Response::new(Box::pin(changes.take_until(closing))))

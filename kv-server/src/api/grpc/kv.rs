@@ -1,4 +1,4 @@
-//! The service `Kv`: batch streams, single calls, scans and watches.
+//! The `Kv` gRPC service: batch streams, unary calls, scans and watches.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -27,7 +27,7 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// The service. It serves [`Topics`](super::topics) too.
+/// Implements the `Kv` and [`Topics`](super::topics) gRPC services.
 pub(super) struct KvService {
     gateway: Gateway,
 }
@@ -37,7 +37,8 @@ impl KvService {
         Self { gateway: Gateway::new(shared) }
     }
 
-    /// The gateway, as the metadata of a call asks for it.
+    /// Returns the gateway for a call, restricted to local replicas if the call's metadata requests that. Fails if the
+    /// metadata names a different cluster.
     pub(super) fn gateway(&self, metadata: &MetadataMap, method: Method) -> Result<Gateway, Status> {
         let shared = self.gateway.shared();
         if let Some(theirs) = metadata.get(CLUSTER)
@@ -51,13 +52,14 @@ impl KvService {
         Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().local_only() } else { self.gateway.clone() })
     }
 
-    /// Opens a stream of watches, for [`watch_route`](super::watch_route).
+    /// Opens a multiplexed watch stream. Called by [`watch_route`](super::watch_route).
     pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
         let (metadata, extensions, requests) = request.into_parts();
         Ok(WatchStream::open(self.gateway(&metadata, Method::Watch)?, Caller::of(&extensions), requests))
     }
 
-    /// Runs a single call. This is no `async fn`, so that the call neither keeps nor copies its headers while it waits.
+    /// Executes a unary call. This is not an `async fn`, so that the returned future doesn't keep or copy the request
+    /// headers while it waits.
     fn call(&self, request: Request<Operation>) -> impl Future<Output = Result<Answered, Status>> {
         let (metadata, extensions, call) = request.into_parts();
         let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)));
@@ -81,21 +83,25 @@ fn write_response(answer: Answered) -> Result<Response<v1::WriteResponse>, Statu
     }
 }
 
-/// The time that the node has for a call. It is shorter than the caller's: see `call_errors.rs`.
+/// Returns the node's timeout for a call, if the client set one. It is shorter than the client's own timeout; see
+/// `call_errors.rs`.
 pub(super) fn timeout_of(metadata: &MetadataMap) -> Option<Duration> {
     timeout_in(metadata.as_ref())
 }
 
-/// Lets the client's retry policy resend this publish, which has a deduplication id, after an unknown outcome.
+/// Marks a publish with a deduplication id as idempotent, so that the client's retry policy can resend it after an
+/// unknown outcome.
 ///
-/// The node itself must not resend it: the abandoned attempt could arrive after the topic's deduplication window.
+/// The node itself must not resend the publish, because the abandoned attempt could arrive after the topic's
+/// deduplication window.
 pub(super) fn allow_retries<T>(request: &Request<T>) {
     if let Some(call) = request.extensions().get::<Arc<OpenCall>>() {
         call.is_idempotent.store(true, Ordering::Relaxed);
     }
 }
 
-/// The leader returned another kind of result than requested. Whatever it did may have taken effect.
+/// Returns the status for a result whose type doesn't match the request. The outcome is unknown, because whatever the
+/// leader did may have taken effect.
 fn mismatch() -> Status {
     error_to_status(&Error::unknown(
         ErrorKind::Internal,
@@ -103,7 +109,7 @@ fn mismatch() -> Status {
     ))
 }
 
-/// The methods of the service `Kv`.
+/// Handlers for the `Kv` gRPC service.
 impl KvService {
     pub(super) async fn batch(
         self: Arc<Self>,

@@ -1,9 +1,9 @@
-//! A batch stream of a client. After a greeting it carries operations in one direction and results in the other, in any
-//! order.
+//! The server side of a client's batch stream. After a handshake, the stream carries operations in one direction and
+//! results in the other, in any order.
 //!
-//! All operations of one message are admitted together, and all results of one turn are sent together. An operation
-//! that can't be admitted is answered at once, so each operation has exactly one result for as long as the stream
-//! exists.
+//! All operations in one message are admitted together, and all results from one event loop turn are sent together. An
+//! operation that can't be admitted fails immediately, so every operation gets exactly one result as long as the stream
+//! stays open.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,14 +44,15 @@ use crate::{
     telemetry::traces::{Trace, within},
 };
 
-/// Time for a client to send its greeting. After that the stream is closed.
+/// Timeout for a client to send its handshake message, after which the stream is closed.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two looks at whether all is answered, after a client has finished sending.
+/// Interval for checking whether all operations have completed after a client has finished sending.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Pause before the next message of a user with limits, after a refusal. Refusals cost the node time too.
+/// Delay before reading a rate-limited user's next message after rejecting an operation. Rejections also cost the node
+/// time.
 const RATE_LIMIT_DELAY: Duration = Duration::from_millis(2);
 
-/// Starts a stream and the task that reads it.
+/// Opens a batch stream and spawns the task that reads its requests. Returns the stream of responses.
 pub(crate) fn open(
     gateway: &Gateway,
     connection: &Arc<ConnectionState>,
@@ -63,7 +64,7 @@ pub(crate) fn open(
     messages
 }
 
-/// Starts a task, which goes on with the trace of this one.
+/// Spawns a task that inherits the current task's trace context.
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     #[cfg(feature = "traces")]
     let task = within(Trace::current(), task);
@@ -84,12 +85,12 @@ impl StreamReader {
         let sender = Arc::downgrade(&self.sender);
         let served = async {
             self.read(inbound).await;
-            // Operations that are still open end with the caller's rights too.
+            // Keep running, so that operations still in flight are also aborted if the client loses a permission.
             while shared.security.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
                 sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
-        // This must run before `served` is dropped, which would end the stream without an error.
+        // This must run before `served` is dropped, which would close the stream without an error.
         let revoked = async {
             let error = caller.until_revoked(&shared.security, &shared.view).await;
             if let Some(sender) = sender.upgrade() {
@@ -118,10 +119,10 @@ impl StreamReader {
                 Ok(Some(_)) => {
                     return self.sender.close(Some(Status::invalid_argument("only batches may follow the greeting")));
                 }
-                // The client has finished sending. Its operations are still answered; the last result drops the
+                // The client has finished sending. Its operations still get results, and the last result drops the
                 // sender.
                 Ok(None) => return,
-                // The client is gone, or sent an invalid message.
+                // The client disconnected or sent an invalid message.
                 Err(status) => return self.sender.close(Some(status)),
             }
             if self.sender.is_closed() {
@@ -156,7 +157,7 @@ impl StreamReader {
             }
         }
 
-        // Other nodes get the map elsewhere. They say so with a version that no map has.
+        // Other nodes get the shard map elsewhere, and signal that with an impossible map version.
         if hello.map_version == u64::MAX {
             self.sender.set_from_node();
         }
@@ -175,7 +176,8 @@ impl StreamReader {
         });
         self.sender.set_takes_progress(hello.takes_progress);
 
-        // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
+        // Register only now, so that no map update overtakes the welcome message. A map that another event loop
+        // published in the meantime may be sent twice, but is never missed.
         self.shared.clients.streams.add(&self.sender);
         if let Some(newer) = self.shared.view.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
             self.sender.push_map(map_to_wire(newer.map()));
@@ -183,7 +185,8 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Admits the operations of a message. Returns whether any of a user with limits was refused.
+    /// Admits and submits the operations in a batch message. Returns true if the user is rate-limited and any operation
+    /// was rejected.
     fn admit_batch(&self, batch: v1::BatchRequest) -> bool {
         let now = clock::now();
         self.shared.metrics.requests.record_received(batch.ops.len(), self.sender.is_from_node());
@@ -213,7 +216,7 @@ impl StreamReader {
 
                     if let Some((to, call)) = relay {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
-                        // The caller can't reach the node `to`, so this node passes the call on.
+                        // The sender can't reach the node `to`, so relay the operation.
                         let remote = RemoteOperation {
                             to,
                             shard: ShardId(op.shard),
@@ -268,7 +271,7 @@ impl StreamReader {
         refused && admission.is_limited()
     }
 
-    /// Answers an operation from a task of its own.
+    /// Runs `work` in a separate task, and sends its result as the response to operation `id`.
     fn answer_later(
         &self,
         id: u64,

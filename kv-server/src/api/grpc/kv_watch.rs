@@ -1,8 +1,10 @@
-//! A stream of watches. Watches with news take turns, one response each.
+//! A gRPC stream that multiplexes several watches. Watches with pending updates are served round-robin, one response
+//! each.
 //!
-//! Invariant: a response of the kind `FAILED` means that no watch of the stream has this id any more.
+//! Invariant: after a `FAILED` response, the stream no longer has a watch with that id.
 //!
-//! A task reads the requests even while the client does not read its responses. They count as its unread responses then.
+//! A separate task reads requests even while the client isn't reading responses. The queued requests then count towards
+//! the client's unread responses.
 
 use std::{
     collections::BTreeMap,
@@ -32,18 +34,19 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// Memory of a waiting request beside its fields.
+/// Estimated memory overhead of a queued watch request in bytes, in addition to its encoded size.
 const REQUEST_BYTES: usize = 256;
 
-/// A request, or the error that ends the requests. A channel allocates room for 32 items at once, so each has a box.
+/// A queued watch request, or the error that terminated the request stream. Boxed because the channel allocates space
+/// for 32 items at a time.
 type QueuedRequest = Box<Result<(v1::WatchRequest, UnreadCharge), Status>>;
 
-/// The responses of all watches of a stream.
+/// The merged response stream of all watches that a client multiplexes on one gRPC call.
 pub(super) struct WatchStream {
     gateway: Gateway,
     caller: Caller,
     backlog: Arc<Backlog>,
-    /// `None` once the client has finished sending.
+    /// Incoming watch requests. `None` once the client has finished sending.
     requests: Option<mpsc::UnboundedReceiver<QueuedRequest>>,
     watches: SelectAll<Abortable<BoxStream<'static, v1::WatchResponse>>>,
     ids: BTreeMap<u64, AbortHandle>,
@@ -54,12 +57,14 @@ pub(super) struct WatchStream {
 
 enum State {
     Open,
-    /// The caller has lost a right. Each watch says whether it was its own, then the stream ends with this error.
+    /// The client lost a permission. Each watch first reports whether it is affected, and then the stream fails with
+    /// this error.
     Revoked(Error),
     Ended,
 }
 
-/// A request that does not keep the buffer of its message in memory. Unknown fields can make that far larger than the request.
+/// Copies a request's byte fields, so that the request doesn't keep the message's buffer alive. Unknown fields can make
+/// that buffer far larger than the request.
 fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
     let bounds = request.range.iter_mut().flat_map(|range| [&mut range.prefix, &mut range.from, &mut range.to]);
     for field in bounds.chain([&mut request.after]) {
@@ -69,7 +74,7 @@ fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
 }
 
 impl WatchStream {
-    /// Starts a stream and the task that reads it.
+    /// Opens a watch stream and spawns the task that reads its requests.
     pub(super) fn open(gateway: Gateway, caller: Caller, mut inbound: Streaming<v1::WatchRequest>) -> Self {
         let (sender, requests) = mpsc::unbounded_channel();
         let connection = caller.connection().cloned();
@@ -97,7 +102,7 @@ impl WatchStream {
         Self { gateway, caller, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
     }
 
-    /// Begins or cancels a watch.
+    /// Starts or cancels the watch that the request identifies.
     fn handle_request(&mut self, request: v1::WatchRequest) -> Result<(), Error> {
         let id = request.id;
         let earlier = self.ids.remove(&id).inspect(AbortHandle::abort);

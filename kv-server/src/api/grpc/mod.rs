@@ -1,4 +1,4 @@
-//! The gRPC services for clients and for peers, each on its own port.
+//! The gRPC services for clients and for peers, which are served on separate ports.
 
 mod access;
 mod backup;
@@ -47,13 +47,13 @@ use crate::{
     shared::Shared,
 };
 
-/// Longest request of a health check, which needs no certificate. It has only a service's name.
+/// Maximum size in bytes of a health check request. Health checks need no certificate, and contain only a service name.
 const HEALTH_BYTES_MAX: usize = 4 * 1024;
 
 const STORE_LIMITS: Limits =
     Limits { takes_gzip: true, request_bytes_max: Some(MESSAGE_BYTES_MAX), response_bytes_max: None };
 
-/// Serves clients until the node closes.
+/// Serves gRPC on the client port until the node shuts down.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let health = HealthServer::new(HealthService { lifecycle: Arc::clone(&shared.lifecycle) })
         .accept_compressed(Gzip)
@@ -70,9 +70,9 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     serve(http2::server(Port::Clients, shared.clients.memory.bytes_max()), calls, None, listener, closing).await;
 }
 
-/// Serves peers until the node closes.
+/// Serves the peer port until the last phase of the node's shutdown.
 pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
-    // With TLS, nodes pass calls on at this port.
+    // With TLS, nodes forward client requests to each other on this port.
     let router = if shared.security.tls.is_some() {
         peer_access_routes(store_routes(&shared), &shared)
     } else {
@@ -90,7 +90,7 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
     serve(server, calls, Some(frames), listener, shared.lifecycle.closing_last.clone()).await;
 }
 
-/// The services `Kv`, `Topics` and `Cluster`.
+/// Builds the routes for the `Kv`, `Topics` and `Cluster` services.
 fn store_routes(shared: &Arc<Shared>) -> Router {
     let service = Arc::new(KvService::new(shared));
     let router = kv_routes(Router::default(), Arc::clone(&service));
@@ -185,11 +185,12 @@ fn peer_access_routes(router: Router, shared: &Arc<Shared>) -> Router {
         .finish()
 }
 
-/// Descriptions for gRPC reflection. They cover everything that clients may call, but not the service between nodes.
+/// Returns a gRPC reflection builder with the descriptors of everything that clients may call. The peer service is left
+/// out.
 fn descriptions() -> tonic_reflection::server::Builder<'static> {
     let mut own = FileDescriptorSet::decode(kv_proto::DESCRIPTORS).expect("the committed descriptors decode");
     own.file.retain(|file| file.name() != "kv/v1/peer.proto");
-    // Each version of the reflection service lists both versions.
+    // Register both versions of the reflection service, so that each lists both.
     tonic_reflection::server::Builder::configure()
         .include_reflection_service(false)
         .register_file_descriptor_set(own)

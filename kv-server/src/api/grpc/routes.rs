@@ -1,10 +1,11 @@
-//! Routes each gRPC call to its method.
+//! Routes each gRPC call to its handler.
 //!
-//! tonic's generated servers compile all of its framing again for each method. Here tonic sees only boxed requests and
-//! responses. So the framing is compiled once, and each method adds only its messages.
+//! tonic's generated servers instantiate all of its framing code for every method. Here tonic sees only boxed requests
+//! and responses, so the framing code is compiled once, and each method adds only the code for its messages.
 //!
-//! The methods are plain `async fn`s, not those of the generated traits. `async_trait` gives each method lifetime bounds of
-//! its own, and rustc then proves anew for each that all of the node's state is `Send`. That took a third of its checks.
+//! The handlers are plain `async fn`s instead of implementations of the generated traits. `async_trait` gives each
+//! method its own lifetime bounds, so rustc had to prove separately for each that all of the node's state is `Send`.
+//! That accounted for a third of its checking.
 
 use std::{any::Any, collections::HashMap, future::ready, sync::Arc};
 
@@ -35,24 +36,25 @@ use tower::{ServiceExt, service_fn};
 use super::{stream_codec::StreamCodec, unary};
 use crate::{convert::refused_call, net::accept::call_accounting::Route};
 
-/// tonic's limit for a request.
+/// tonic's default maximum size of a request message, in bytes.
 const REQUEST_BYTES_DEFAULT: usize = 4 * 1024 * 1024;
 
-/// The future of a method.
+/// The future returned by a gRPC handler whose response type is `A`.
 pub(super) trait ResponseFuture<A>: Future<Output = Result<Response<A>, Status>> + Send + 'static {}
 
 impl<A, F: Future<Output = Result<Response<A>, Status>> + Send + 'static> ResponseFuture<A> for F {}
 
-/// A method that takes one request.
+/// A type-erased handler for a gRPC method that takes a single request message.
 type ErasedHandler<A> =
     Arc<dyn Fn(Request<AnyRequest>) -> BoxFuture<'static, Result<Response<A>, Status>> + Send + Sync>;
 
-/// The routes of a port's methods, by their paths.
+/// The gRPC routes of a port, keyed by method path.
 #[derive(Default)]
 pub(super) struct Router(HashMap<&'static str, Route>);
 
 impl Router {
-    /// One route for all calls. Other paths go to `others`, which answer those that they lack with `Unimplemented`.
+    /// Combines all routes into one. Unmatched paths fall through to `others`, which responds to unknown methods with
+    /// `Unimplemented`.
     pub(super) fn or_else(self, others: Routes) -> Route {
         let others = others.prepare();
         Arc::new(move |call| match self.0.get(call.uri().path()) {
@@ -65,8 +67,8 @@ impl Router {
     }
 }
 
-/// Refuses a request that is no gRPC call. Proxies repeat a GET freely, and a plain HTTP client would take the status 200
-/// of a failed call for a success.
+/// Returns an error response if the request is not a gRPC call. Proxies retry a GET freely, and a plain HTTP client
+/// would mistake the 200 status of a failed gRPC call for success.
 fn refuse_plain_http(call: &http::Request<Body>) -> Option<http::Response<Body>> {
     let content_type = call.headers().get(CONTENT_TYPE);
     let status = if call.method() != http::Method::POST {
@@ -84,14 +86,15 @@ fn refuse_plain_http(call: &http::Request<Body>) -> Option<http::Response<Body>>
     Some(refusal)
 }
 
-/// The messages that a service takes and sends.
+/// Message size limits and compression settings of a gRPC service.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Limits {
-    /// Whether requests may be compressed. Responses never are: that would cost more CPU than the bandwidth is worth.
+    /// Whether gzip-compressed requests are accepted. Responses are never compressed, because that would cost more CPU
+    /// than the bandwidth is worth.
     pub(super) takes_gzip: bool,
-    /// By default tonic's 4 MiB.
+    /// Maximum size of a request message in bytes. `None` means tonic's default of 4 MiB.
     pub(super) request_bytes_max: Option<usize>,
-    /// By default there is no limit.
+    /// Maximum size of a response message in bytes. `None` means no limit.
     pub(super) response_bytes_max: Option<usize>,
 }
 
@@ -102,7 +105,7 @@ impl Limits {
     }
 }
 
-/// Adds the methods of a service to a router.
+/// A builder that adds the methods of one gRPC service to a router.
 pub(super) struct ServiceRoutes<S> {
     router: Router,
     service: Arc<S>,
@@ -114,7 +117,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         Self { router, service, limits }
     }
 
-    /// Adds a method with one request and one response.
+    /// Adds a unary method, which has one request and one response.
     pub(super) fn unary<Q, A, F>(self, method: Method, handler: fn(Arc<S>, Request<Q>) -> F) -> Self
     where
         Q: Frame,
@@ -126,7 +129,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         self.route(method, route)
     }
 
-    /// Adds a method with one request and a stream of responses.
+    /// Adds a server-streaming method, which has one request and a stream of responses.
     pub(super) fn server_streaming<Q, A, F>(self, method: Method, handler: fn(Arc<S>, Request<Q>) -> F) -> Self
     where
         Q: Frame,
@@ -138,7 +141,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         self.route(method, route)
     }
 
-    /// Adds a method with a stream each way. Such a method reads its requests itself, so tonic must know their type.
+    /// Adds a bidirectional streaming method. Its handler reads the requests itself, so their type can't be erased.
     pub(super) fn streaming<Q, A, R, F>(self, method: Method, handler: fn(Arc<S>, Request<Streaming<Q>>) -> F) -> Self
     where
         Q: Frame,
@@ -158,7 +161,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         self.route(method, route)
     }
 
-    /// Adds a method that does its own framing.
+    /// Adds a method whose route handles gRPC framing itself.
     pub(super) fn route(mut self, method: Method, route: Route) -> Self {
         self.router.0.insert(method.path().expect("only a method with a path gets a route"), route);
         self
@@ -190,7 +193,7 @@ fn unary_route(handler: ErasedHandler<AnyResponse>, codec: AnyCodec, limits: Lim
         let answer = async move {
             let bytes_max = limits.request_bytes_max.unwrap_or(REQUEST_BYTES_DEFAULT);
             let Some(message) = unary::read(&mut call, bytes_max, codec.decode).await? else {
-                // The box keeps the future of a usual call small.
+                // Box this rare path to keep the future small in the common case.
                 return Ok(Box::pin(limits.apply_to(codec).unary(service_fn(&*handler), call)).await);
             };
 
@@ -213,12 +216,13 @@ fn server_streaming_route(
     })
 }
 
-/// A struct and no alias: rustc can't prove a future `Send` that passes this trait object to a closure.
+/// A type-erased request message. This is a struct rather than a type alias, because rustc can't prove that a future is
+/// `Send` if it passes the bare trait object to a closure.
 struct AnyRequest(Box<dyn Any + Send>);
 
 type AnyResponse = Box<dyn Encode>;
 
-/// [`Message::encode`], which a trait object can't offer.
+/// An object-safe version of [`Message::encode`].
 trait Encode: Send {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>);
 
@@ -239,10 +243,10 @@ fn erase_response<A: Message + 'static>(response: A) -> AnyResponse {
     Box::new(response)
 }
 
-/// Decodes the requests of one method, and encodes responses of any type.
+/// A type-erased codec that decodes the requests of one method and encodes responses of any type.
 ///
-/// The method could not decode its request itself. By then tonic has read the body to its end, and a call that fails
-/// after that may have taken effect as far as the caller is told.
+/// Decoding can't be left to the handler. By then tonic has read the whole body, and a call that fails after that point
+/// is reported to the client as possibly applied.
 #[derive(Clone, Copy)]
 struct AnyCodec {
     decode: fn(Bytes) -> Result<AnyRequest, Status>,

@@ -1,7 +1,7 @@
-//! The codec of bidirectional streams, whose buffers start small and grow on demand.
+//! A codec for bidirectional streams whose buffers start small and grow on demand.
 //!
-//! tonic's default is two buffers of 8 KiB per stream. They would be most of the memory of an idle stream, and a port
-//! admits tens of thousands of those.
+//! By default, tonic allocates two 8 KiB buffers per stream. They would make up most of an idle stream's memory, and a
+//! port accepts tens of thousands of streams.
 
 use std::marker::PhantomData;
 
@@ -13,12 +13,12 @@ use tonic::{
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-/// Initial capacity of each buffer.
+/// Initial capacity in bytes of a stream's encode and decode buffers.
 const BUFFER_BYTES: usize = 128;
-/// Responses that are ready are sent together, until they reach this size.
+/// Responses that are ready at the same time are coalesced into one chunk until it reaches this size in bytes.
 pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Encodes responses of type `A`, and decodes requests of type `Q`.
+/// A gRPC codec with small initial buffers, which encodes responses of type `A` and decodes requests of type `Q`.
 pub(super) struct StreamCodec<A, Q>(PhantomData<fn(A) -> Q>);
 
 impl<A, Q> Default for StreamCodec<A, Q> {
@@ -47,7 +47,7 @@ impl<A: Message, Q> Encoder for StreamCodec<A, Q> {
     type Error = Status;
 
     fn encode(&mut self, response: A, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // One allocation suffices, however small the buffer is.
+        // Reserve up front, so that even a small buffer grows in a single allocation.
         buffer.reserve(response.encoded_len());
         response.encode(buffer).expect("the buffer grows as needed");
         Ok(())

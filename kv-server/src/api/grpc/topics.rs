@@ -1,4 +1,5 @@
-//! The service `Topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the calls.
+//! The `Topics` gRPC service. This module only converts messages. The [gateway](crate::api::gateway::topics) executes
+//! the calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,13 +27,14 @@ use crate::{
     net::accept::call_accounting::AdmittedCall,
 };
 
-/// A claim stops waiting so long before its deadline, or at half its time. A message that comes last must still get through.
+/// How long before its deadline a claim stops waiting for messages, so that a message arriving at the last moment can
+/// still be delivered. The margin is capped at half of the claim's timeout.
 const CLAIM_MARGIN: Duration = Duration::from_secs(1);
 
 type Answer<T> = Result<Response<T>, Status>;
 
 impl KvService {
-    /// The gateway for a call, its caller, and the time of each of its operations.
+    /// Returns the gateway for a request, its caller, and the timeout for each of its operations.
     fn begin<T>(&self, request: &Request<T>) -> Result<(Gateway, Caller, Duration), Status> {
         let time = timeout_of(request.metadata()).unwrap_or(DEADLINE_DEFAULT);
         Ok((self.gateway(request.metadata(), Method::Other)?, Caller::of(request.extensions()), time))
@@ -44,7 +46,7 @@ impl KvService {
     }
 }
 
-/// The methods of the service `Topics`.
+/// Handlers for the `Topics` gRPC service.
 impl KvService {
     pub(super) async fn create_topic(
         self: Arc<Self>,
@@ -127,8 +129,8 @@ impl KvService {
         if let Some(AdmittedCall { call, waited }) = request.extensions().get() {
             wait_max = wait_max.map(|wait| wait.saturating_sub(*waited));
 
-            // A claim that doesn't wait for messages runs like a single call. It may wait for memory, as reads do, so it
-            // must not hold the permit of a write.
+            // A claim that doesn't wait for messages runs like a unary call. Like a read, it may wait for memory, so it
+            // must not hold a write permit.
             if request.get_ref().wait_ms == 0 {
                 call.set_finite();
                 let permit = Arc::clone(&call.connection().running_reads).acquire_owned().await;
@@ -228,7 +230,7 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
     v1::DescribeTopicResponse { settings: Some(settings), partitions: partitions.collect(), groups: groups.collect() }
 }
 
-/// 0 stands for absent.
+/// Converts milliseconds to a duration, treating 0 as unset.
 fn optional_time(millis: u64) -> Option<Duration> {
     (millis > 0).then(|| Duration::from_millis(millis))
 }

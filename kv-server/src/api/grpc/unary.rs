@@ -1,7 +1,7 @@
-//! Frames the usual single call: one uncompressed message that arrives in one piece.
+//! A fast path for framing the common unary call: one uncompressed message that arrives in a single data frame.
 //!
-//! tonic treats such a call as two streams, each with a buffer of 8 KiB. It still gets every other request, unchanged,
-//! so it alone decides about compression, long messages and malformed bodies.
+//! tonic treats such a call as two streams, each with an 8 KiB buffer. All other requests are still passed to tonic
+//! unchanged, so tonic alone handles compression, large messages and malformed bodies.
 
 use std::{
     future::poll_fn,
@@ -25,8 +25,8 @@ static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 type NextFrame = Option<Result<Frame<Bytes>, Status>>;
 
-/// Reads and decodes the only message of a usual call. For any other call it returns `None`, and the request's body
-/// begins anew.
+/// Reads and decodes a request body that consists of one uncompressed message in a single data frame. Otherwise returns
+/// `None`, and restores the body so that it can be read again from the start.
 pub(super) async fn read<Q>(
     request: &mut Request<Body>,
     bytes_max: usize,
@@ -43,10 +43,10 @@ pub(super) async fn read<Q>(
         return Ok(None);
     };
 
-    // A slice would keep the connection's whole read buffer alive, which no limit counts.
+    // Copy the data. A slice would keep the connection's whole read buffer alive, which no limit accounts for.
     let framed = Bytes::copy_from_slice(framed);
     drop(first);
-    // Decoding comes before the end of the body, because a call that fails after that may have taken effect.
+    // Decode before reading the end of the body, because a call that fails after that is reported as possibly applied.
     let message = decode(framed.slice(PREFIX_BYTES..))?;
 
     let second = next_frame(&mut body).await;
@@ -57,7 +57,7 @@ pub(super) async fn read<Q>(
     Ok(None)
 }
 
-/// Skips empty data frames, with which some libraries end a request.
+/// Returns the body's next frame. Skips empty data frames, which some libraries send to end a request.
 fn next_frame(body: &mut Body) -> impl Future<Output = NextFrame> {
     poll_fn(|context| {
         loop {
@@ -78,7 +78,7 @@ fn is_one_message(data: &[u8], bytes_max: usize) -> bool {
     message.len() == u32::from_be_bytes(*length) as usize && message.len() <= bytes_max
 }
 
-/// Encodes a message with its prefix.
+/// Encodes a message with its gRPC length prefix. Fails if the message is larger than `bytes_max`.
 pub(super) fn frame(message: &impl Message, bytes_max: usize) -> Result<Bytes, Status> {
     let mut framed = begin_frame(message.encoded_len(), bytes_max)?;
     message.encode(&mut framed).expect("a vector grows");
@@ -87,7 +87,7 @@ pub(super) fn frame(message: &impl Message, bytes_max: usize) -> Result<Bytes, S
 
 fn begin_frame(bytes: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
     let Some(length) = u32::try_from(bytes).ok().filter(|_| bytes <= bytes_max) else {
-        // These are tonic's words, so that the error does not depend on how the request arrived.
+        // Use tonic's exact wording, so that the error doesn't depend on how the request arrived.
         return Err(Status::out_of_range(format!(
             "Error, encoded message length too large: found {bytes} bytes, the limit is: {bytes_max} bytes"
         )));
@@ -99,7 +99,7 @@ fn begin_frame(bytes: usize, bytes_max: usize) -> Result<Vec<u8>, Status> {
     Ok(framed)
 }
 
-/// The response of a call that has succeeded.
+/// Builds the HTTP response for a successful unary call from its framed message.
 pub(super) fn respond(mut headers: HeaderMap, framed: Bytes) -> Response<Body> {
     headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let mut trailers = HeaderMap::with_capacity(1);
@@ -111,7 +111,7 @@ pub(super) fn respond(mut headers: HeaderMap, framed: Bytes) -> Response<Body> {
     response
 }
 
-/// A body that begins with frames at hand.
+/// An HTTP body that yields up to two buffered frames, followed by the frames of `rest`.
 struct PrefixedBody {
     frames: [NextFrame; 2],
     rest: Body,

@@ -1,9 +1,9 @@
-//! Serves the call `Watch` without the buffers that tonic gives each call.
+//! Serves the `Watch` method without the buffers that tonic allocates for each call.
 //!
-//! tonic takes 8 KiB each way, and its buffer for responses keeps the size of the largest one until the call ends. A node has
-//! thousands of watches that stay open for days.
+//! tonic allocates 8 KiB in each direction, and its response buffer stays as large as the largest response until the
+//! call finishes. A node can have thousands of watches that stay open for days.
 //!
-//! Invariant: a stream that has sent all its responses holds no buffer for them.
+//! Invariant: a stream that has sent all its responses holds no response buffer.
 
 use std::{
     future::{Ready, ready},
@@ -39,7 +39,8 @@ pub(super) fn route(service: Arc<KvService>) -> Route {
     })
 }
 
-/// Answers a call. tonic decodes its requests and makes the head of the response.
+/// Serves one `Watch` call. tonic decodes the requests and builds the response headers, but its response body is
+/// replaced.
 async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response<Body> {
     let mut opened = None;
     let response = Grpc::new(StreamCodec::default())
@@ -53,7 +54,7 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
     }
 }
 
-/// Opens the stream of watches, and gives tonic an empty one in its place.
+/// A tonic service that opens the watch stream, stores it in `opened`, and gives tonic an empty stream instead.
 struct WatchOpener<'a> {
     service: &'a KvService,
     opened: &'a mut Option<WatchStream>,
@@ -72,7 +73,7 @@ impl StreamingService<v1::WatchRequest> for WatchOpener<'_> {
     }
 }
 
-/// The body of the response: messages, and then the status as trailers.
+/// The HTTP body of a `Watch` response: the encoded messages, followed by the gRPC status in the trailers.
 enum ResponseBody<S> {
     Open(S),
     Ending(Status),
@@ -96,7 +97,7 @@ impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Bod
         }
 
         if !piece.is_empty() {
-            // The connection counts the length of a piece as unread, so the piece keeps no spare room.
+            // The connection accounts only for the chunk's length as unread memory, so drop any spare capacity.
             return Poll::Ready(Some(Ok(Frame::data(piece.into_boxed_slice().into()))));
         }
 
@@ -136,7 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// Decodes the body for these items as a client does. Returns the ids of the responses, and the code at the end.
+    /// Encodes `items` as a response body and decodes it as a client would. Returns the response ids and the final
+    /// status code.
     async fn received(items: Vec<Result<v1::WatchResponse, Status>>) -> (Vec<u64>, Code) {
         let decoder = StreamCodec::<v1::WatchRequest, v1::WatchResponse>::default();
         let body = ResponseBody::Open(stream::iter(items));

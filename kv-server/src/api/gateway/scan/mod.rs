@@ -1,6 +1,8 @@
-//! Drives a scan over all shards. Each page of a shard is routed like a get, or to the pin of a snapshot.
+//! Drives a scan across all shards. Each page request is routed like a get, or to the node that pins the shard's state
+//! for a snapshot.
 //!
-//! A scan fetches only in its [turn](turns), so that the node does not fetch more for its callers than it lets them hold.
+//! A scan fetches pages only while it holds a [turn](turns), so that the node doesn't fetch more data than its clients'
+//! memory budget allows.
 
 mod turns;
 
@@ -41,38 +43,40 @@ use crate::{
     telemetry::{audit::PendingLine, metrics::Method},
 };
 
-/// Most shards that one scan asks at the same time.
+/// Maximum number of shards that one scan reads concurrently.
 const CONCURRENT_SHARDS_MAX: usize = 64;
-/// Pause before an overloaded node is asked again, if it names none.
+/// Backoff in milliseconds before retrying an overloaded node that didn't specify a retry delay.
 const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
-/// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
+/// A scan's prefetch budget for large entries is the memory limit for unread responses divided by this number.
 const READ_AHEAD_DIVISOR: usize = 32;
-/// A scan renews its snapshot so often.
+/// Interval at which a scan renews its snapshot.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
-/// A scan is stalled once no page of it was taken for so long.
+/// A scan counts as stalled if the client requests no page for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(50);
-/// It then renews so seldom that its snapshot mostly counts as abandoned.
+/// Interval at which a stalled scan renews its snapshot. It is long enough that the snapshot counts as abandoned most
+/// of the time.
 const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A scan that has begun.
+/// An open scan: its stream of result pages and the snapshot that it reads, if any.
 pub(crate) struct ScanPages {
-    /// No page is empty, and an error is the last item.
+    /// The stream of result pages. Pages are never empty, and the stream ends after an error.
     pub(crate) pages: BoxStream<'static, Result<v1::ScanResponse, Error>>,
-    /// The snapshot that it reads. If the scan has opened it, it closes when this and the pages are dropped.
+    /// The snapshot that the scan reads, if any. A snapshot opened by the scan itself is closed once both this
+    /// reference and `pages` are dropped.
     pub(crate) snapshot: Option<Arc<Snapshot>>,
 }
 
-/// The state of the shards that a scan reads.
+/// The data that a scan reads: the current state of the shards, or a snapshot.
 #[derive(Clone)]
 enum ScanSource {
     Current(Consistency),
     Snapshot(Arc<Snapshot>),
 }
 
-/// The state that all scans of a gateway share.
+/// State shared by all scans of a gateway.
 pub(super) struct ScanDriver {
     shared: Arc<Shared>,
-    /// Pages are long and would delay the answers to calls, so they have streams of their own.
+    /// A separate forwarder for scan pages, which are large and would delay the responses to ordinary calls.
     pub(super) pages: Forwarder,
     turns: Turns,
 }
@@ -83,14 +87,14 @@ struct OpenScan {
     reader: RangeReader,
     merge: ScanMerger,
     state: ScanSource,
-    /// The task that [renews](renew) its snapshot, if it reads one.
+    /// The task that [renews](renew) the scan's snapshot, if the scan reads one.
     renewal: JoinSet<Error>,
-    /// Tells that task that the caller wants another page.
+    /// Notifies the snapshot renewal task whenever the client requests another page.
     progress: Arc<Notify>,
-    /// The entries in `merge`.
+    /// Charges the entries buffered in `merge` to the connection's budget for unread responses.
     unread: UnreadCharge,
     audit_line: Option<PendingLine>,
-    /// It is kept between pages, while the connection sends them.
+    /// The scan's time-limited permit to fetch pages. It is held between pages, while the connection sends them.
     turn: Option<Turn>,
     _snapshot_permit: Option<QueuePermit>,
 }
@@ -102,7 +106,7 @@ impl ScanDriver {
     }
 }
 
-/// Admits and opens a scan.
+/// Admits and opens a scan, first opening or looking up its snapshot if it needs one.
 pub(super) async fn open(
     gateway: &Gateway,
     caller: Caller,
@@ -117,7 +121,8 @@ pub(super) async fn open(
         RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
 
     let is_own = matches!(consistency, ScanConsistency::NewSnapshot);
-    // A burst would exceed the user's limit of snapshots. If the queue stalls, the scan continues without a permit.
+    // Queue for a permit, because a burst of scans would exceed the user's snapshot limit. If the queue stalls, the
+    // scan continues without a permit.
     let snapshot_permit = match reader.caller.connection().filter(|_| is_own) {
         Some(connection) => connection.snapshot_scans.acquire().await.inspect(QueuePermit::set_finite),
         None => None,
@@ -167,7 +172,7 @@ impl ScanSource {
         let route = || SnapshotRoute::new(gateway, user, timeout);
         let snapshot = match consistency {
             ScanConsistency::Plain(consistency) => return Ok(Self::Current(consistency)),
-            // Boxed, or the future of every HTTP request would be as large as these.
+            // Boxed, because otherwise these large futures would inflate the future of every HTTP request.
             ScanConsistency::Snapshot(id) => Box::pin(Snapshot::find(route(), id, range)).await?,
             ScanConsistency::NewSnapshot => {
                 let snapshot = Box::pin(Snapshot::open(route(), range)).await?;
@@ -219,8 +224,9 @@ impl Source for OpenScan {
 }
 
 impl OpenScan {
-    /// Waits until the scan has a turn. Only its first turn also waits for the connection's unsent responses: a scan that
-    /// has started holds memory itself, which it can free only by continuing.
+    /// Waits until the scan holds a turn, its permit to fetch pages. Only the first turn also waits for the
+    /// connection's unsent responses to drain: a scan that has started holds memory that it can free only by
+    /// continuing.
     async fn wait_for_turn(&mut self) -> Result<(), Error> {
         let connection = self.reader.caller.connection();
         let _admitted = match (&self.turn, connection) {
@@ -236,12 +242,13 @@ impl OpenScan {
         Ok(())
     }
 
-    /// Asks the shards that are short of entries, and merges a page. It may be empty.
+    /// Fetches pages from the shards whose buffered entries are running low, and merges them into the next result page,
+    /// which may be empty.
     async fn fetch_and_merge_page(&mut self) -> Result<Vec<Found>, Error> {
         let mut requests = self.merge.requests().into_iter();
         let mut pages = JoinSet::new();
         loop {
-            // Tasks count their pages even if the stream is not polled in the middle of a round.
+            // Spawn tasks, so that fetched pages are accounted for even if the stream stops being polled mid-round.
             for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
                 let page = fetch_page(
                     Arc::clone(&self.scans),
@@ -273,10 +280,11 @@ impl OpenScan {
     }
 }
 
-/// Renews a scan's snapshot until that is lost.
+/// Periodically renews a scan's snapshot. Returns an error once the snapshot is lost.
 ///
-/// A client's library buffers megabytes, so the node can't tell a slow reader from one that has forgotten its stream.
-/// A stalled scan therefore keeps its own snapshot only until its user's new ones find no room.
+/// Client libraries buffer megabytes, so the node can't distinguish a slow reader from one that abandoned its stream. A
+/// stalled scan that opened its own snapshot therefore lets it be evicted when there is no capacity for the same user's
+/// new snapshots.
 async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> Error {
     let mut progressed = Instant::now();
     loop {
@@ -298,7 +306,7 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
     }
 }
 
-/// Reads the page of one shard. An overload does not end the scan while the page has time left.
+/// Fetches one page from one shard. Overload errors are retried until the page's deadline.
 async fn fetch_page(
     scans: Arc<ScanDriver>,
     is_here_only: bool,

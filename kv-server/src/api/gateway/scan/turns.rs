@@ -1,8 +1,9 @@
-//! Lets only so many scans of a node fetch at a time that their pages fit into the memory for unread answers. The others
-//! wait, connection by connection, and the limits of calls and connections bound their number.
+//! Limits how many scans on a node fetch concurrently, so that their pages fit in the memory budget for unread
+//! responses. A scan needs a *turn*, a time-limited permit, to fetch. Waiting scans are served fairly across
+//! connections, and their number is bounded by the limits on calls and connections.
 //!
-//! Invariant: a turn ends after [`TURN_MAX`], whether or not its scan is polled. So neither a client that does not read nor
-//! a shard that does not answer stops other scans.
+//! Invariant: a turn expires after [`TURN_MAX`], whether or not its scan is polled. So neither a client that stops
+//! reading nor an unresponsive shard can block other scans.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,24 +12,27 @@ use tokio::{
     time::timeout,
 };
 
-/// The memory for each turn: a page, the entries that wait for the next one, and the answer that is made of them.
+/// Memory budgeted for each concurrently fetching scan. It covers a page, the entries buffered for the next page, and
+/// the encoded response.
 const TURN_BYTES: usize = 4 * 1024 * 1024;
-/// Longest turn. The scan goes on with the pages that it has asked for, and needs a new turn for more.
+/// Maximum duration of a scan's turn (its permit to fetch). After that, the scan still processes the pages that it
+/// already requested, but needs a new turn to request more.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
-/// The turns of a node.
+/// Limits the number of scans that fetch pages concurrently on a node.
 pub(super) struct Turns(Arc<Semaphore>);
 
-/// A turn. It ends when this is dropped, at the latest.
+/// A permit for a scan to fetch pages. It is released when it is dropped, or after [`TURN_MAX`].
 pub(super) struct Turn(oneshot::Sender<()>);
 
 impl Turns {
-    /// The turns for this limit of unread answers.
+    /// Creates a limiter that allows as many concurrent scans as fit in `unread_bytes_max`, but at least one.
     pub(super) fn new(unread_bytes_max: usize) -> Self {
         Self(Arc::new(Semaphore::new((unread_bytes_max / TURN_BYTES).max(1))))
     }
 
-    /// Waits for a turn. Only one of the scans that share a `place` is in the queue, so many of them delay no others.
+    /// Waits for a permit to fetch. Of all scans that share the same `place` mutex, only one is queued at a time, so a
+    /// connection with many scans can't starve other connections.
     pub(super) async fn next(&self, place: Arc<Mutex<()>>) -> Turn {
         let turns = Arc::clone(&self.0);
         let (turn, mut dropped) = oneshot::channel();
@@ -42,7 +46,7 @@ impl Turns {
                 let _either_way = timeout(TURN_MAX, dropped).await;
             }
         });
-        // The task is gone only if the node stops.
+        // The task disappears only if the node is shutting down.
         let _gone = begun.await;
         Turn(turn)
     }

@@ -1,6 +1,6 @@
-//! Opens or finds a snapshot, and reads it. The node keeps nothing of a snapshot between calls.
+//! Opens or looks up a read snapshot, and reads from it. The gateway keeps no snapshot state between calls.
 //!
-//! Invariant: a snapshot that is opened here is closed again, unless its id is given to the caller.
+//! Invariant: a snapshot that is opened here is closed again, unless its id is returned to the client.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -27,14 +27,17 @@ use crate::{
     support::{clock, stop::stopping},
 };
 
-/// A coordinator tries cuts for about a second before it answers. An opening waits so much longer than a get.
+/// Extra time in microseconds that opening a snapshot may take compared with a get. The coordinator tries to take a
+/// consistent cut for about a second before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// A refusal for lack of room starts what frees that room. So an opening is repeated for so many microseconds.
+/// How long to retry opening a snapshot that was rejected for lack of capacity, in microseconds. Retrying helps because
+/// the rejection itself starts freeing capacity.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
-/// A page is delayed for at most this time to tell the coordinator that its snapshot gives way.
+/// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
+/// delay a scan page.
 const ALLOW_EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An open snapshot.
+/// A handle to an open read snapshot.
 pub(crate) struct Snapshot {
     route: SnapshotRoute,
     pub(crate) table: SnapshotTable,
@@ -42,7 +45,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Opens a new snapshot, which closes when it is dropped.
+    /// Opens a new snapshot of `range`. The snapshot is closed when the handle is dropped.
     pub(crate) async fn open(route: SnapshotRoute, range: &KeyRange) -> Result<Self, Error> {
         let arc = range.arc();
         if arc.first == arc.last
@@ -53,42 +56,44 @@ impl Snapshot {
         open_at_leader(&route, None, range).await?.ok_or_else(unexpected_answer)
     }
 
-    /// Renews a snapshot that must have these keys. It stays open when it is dropped.
+    /// Looks up and renews an existing snapshot, and checks that it covers `keys`. Dropping the handle leaves the
+    /// snapshot open.
     pub(crate) async fn find(route: SnapshotRoute, id: SnapshotId, keys: &KeyRange) -> Result<Self, Error> {
         let table = renew(&route, id).await?;
         table.check(keys)?;
         Ok(Self { route, table, closes_on_drop: AtomicBool::new(false) })
     }
 
-    /// Its name.
+    /// Returns the snapshot's id.
     pub(crate) fn id(&self) -> SnapshotId {
         self.table.id
     }
 
-    /// Decides whether the snapshot closes when this is dropped.
+    /// Sets whether dropping this handle closes the snapshot.
     pub(crate) fn set_closes_on_drop(&self, closes: bool) {
         self.closes_on_drop.store(closes, Ordering::Relaxed);
     }
 
-    /// Keeps it for another minute.
+    /// Keeps the snapshot open for another minute.
     pub(crate) async fn renew(&self) -> Result<(), Error> {
         renew(&self.new_route(), self.id()).await.map(drop)
     }
 
-    /// Lets it end early if its reader doesn't come back, and its user's new snapshots find no room.
+    /// Allows the snapshot to be evicted early if it stays idle while there is no capacity for the same user's new
+    /// snapshots.
     pub(crate) async fn allow_eviction(&self) {
         let route = SnapshotRoute::new(&self.route.gateway, self.route.user, ALLOW_EVICTION_TIMEOUT);
         let request = SnapshotRequest::GiveWay(self.id(), route.user);
         let _or_it_keeps_its_minute = request_table(&route, self.id(), request).await;
     }
 
-    /// Reads the page of one pin.
+    /// Reads one scan page from the snapshot's pinned state of one shard.
     pub(crate) async fn page(&self, request: PageRequest) -> Result<Page, Error> {
         let read = SnapshotRequest::Page(self.id(), request.clone());
         self.read(&self.new_route(), request.arc.first, read).await?.into_page(&request)
     }
 
-    /// Reads at the pin that has a position.
+    /// Sends a read request to the node that pins the snapshot's state for the ring position `position`.
     pub(super) async fn read(
         &self,
         route: &SnapshotRoute,
@@ -98,7 +103,7 @@ impl Snapshot {
         let part = self.table.part_at(position).ok_or_else(out_of_range_error)?;
         match route.ask(part.node, part.shard, request).await? {
             SnapshotReply::Read(reply) => Ok(reply),
-            // The pin is gone, and the coordinator may know why.
+            // The pin is gone. Ask the coordinator, which may know why.
             SnapshotReply::State(SnapshotAnswer::Lost(Loss::Unknown)) => match renew(route, self.id()).await {
                 Err(error) if error.kind() == ErrorKind::HistoryLost => Err(error),
                 _ => Err(lost_error(Loss::Unknown)),
@@ -108,7 +113,7 @@ impl Snapshot {
         }
     }
 
-    /// A route with the time of one page.
+    /// Creates a route with a fresh default deadline, enough for fetching one page.
     fn new_route(&self) -> SnapshotRoute {
         SnapshotRoute::new(&self.route.gateway, self.route.user, DEADLINE_DEFAULT)
     }
@@ -116,7 +121,7 @@ impl Snapshot {
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        // If this fails, or the node stops first, the snapshot ends after a minute.
+        // If this fails, or the node stops first, the snapshot expires after a minute.
         if *self.closes_on_drop.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -127,12 +132,12 @@ impl Drop for Snapshot {
     }
 }
 
-/// Keeps a snapshot for another minute, and gets its table.
+/// Keeps a snapshot open for another minute, and returns the table of its pinned shards.
 async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, Error> {
     request_table(route, id, SnapshotRequest::Renew(id)).await
 }
 
-/// Sends a request that the coordinator answers with the snapshot's table.
+/// Sends a request to a snapshot's coordinator, which responds with the table of the snapshot's pinned shards.
 pub(super) async fn request_table(
     route: &SnapshotRoute,
     id: SnapshotId,
@@ -145,7 +150,7 @@ pub(super) async fn request_table(
     }
 }
 
-/// Ends a snapshot, unless it has ended before.
+/// Closes a snapshot. Also succeeds if the snapshot was already closed or lost.
 pub(super) async fn close(route: &SnapshotRoute, id: SnapshotId) -> Result<(), Error> {
     match route.ask(id.cut.coordinator, META_SHARD, SnapshotRequest::Close(id, route.user)).await? {
         SnapshotReply::State(SnapshotAnswer::Closed | SnapshotAnswer::Lost(_)) => Ok(()),
@@ -157,7 +162,8 @@ fn lost_error(loss: Loss) -> Error {
     Error::not_applied(ErrorKind::HistoryLost, loss.to_string())
 }
 
-/// Opens a snapshot at the leader of a position's shard, or else of the meta shard. `None` if it needs a cut.
+/// Opens a snapshot on the leader of the shard that owns `position`, or on the meta shard's leader if `position` is
+/// `None`. Returns `None` if the shard can't open it alone, and a cross-shard cut is needed.
 async fn open_at_leader(
     route: &SnapshotRoute,
     position: Option<Position>,
@@ -180,14 +186,15 @@ async fn open_at_leader(
         let (node, answer_micros_max) = relay.next(row, now);
         let deadline = route.deadline.min(now.plus_micros(answer_micros_max + CUT_WAIT_MICROS));
 
-        // The attempt outlives a cancelled call. Its snapshot is dropped then, and so closed.
+        // Spawn the attempt so that it survives cancellation of the call. Its snapshot is then dropped, and thus
+        // closed.
         let attempt = open_at(SnapshotRoute { deadline, ..route.clone() }, node, row.clone(), range.clone());
         let error = match tokio::spawn(attempt).await.map_err(|_| stopping())? {
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
 
-        // The last attempt mostly runs out of time. An earlier answer says why no cut succeeds.
+        // The last attempt usually just times out, so keep an earlier error that explains why no cut succeeds.
         if matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Overloaded) && error.retry_after_ms().is_some() {
             reason = Some(error.clone());
         }

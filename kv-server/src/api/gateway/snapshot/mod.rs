@@ -1,4 +1,5 @@
-//! Serves the single calls about snapshots. `handle` opens and reads a snapshot, and `route` reaches its nodes.
+//! Serves unary snapshot calls. `handle` opens and reads a snapshot, and `route` sends requests to the snapshot's
+//! nodes.
 
 mod handle;
 mod route;
@@ -30,7 +31,7 @@ use crate::{
     convert::{operation_from_wire, unexpected_answer},
 };
 
-/// Admits and runs a single call.
+/// Admits and executes a unary snapshot call.
 pub(super) async fn call(
     gateway: &Gateway,
     caller: &Caller,
@@ -59,7 +60,8 @@ pub(super) async fn call(
     Ok(v1::SnapshotResponse { id: id.to_string(), entry })
 }
 
-/// Returns the snapshot's id, and the result that a stream would carry.
+/// Executes an admitted snapshot request. Returns the snapshot's id and the result in the form that a batch stream
+/// would carry.
 async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) -> Result<(SnapshotId, Answered), Error> {
     let state = |answer| Answered::Snapshot(snapshot_answer_to_wire(answer));
     match request {

@@ -1,4 +1,4 @@
-//! The way of a request about a snapshot to one node. Only that node can answer, so no other one is tried.
+//! Routes a snapshot request to a specific node. Only that node can serve the request, so there is no failover.
 
 use std::time::Duration;
 
@@ -18,12 +18,13 @@ use crate::{
     support::clock,
 };
 
-/// A snapshot counts as lost when all attempts to reach one of its nodes have failed for so long.
+/// A snapshot counts as lost if one of its nodes stays unreachable for this many microseconds.
 const UNREACHABLE_MICROS_MAX: u64 = 3_000_000;
-/// At a call's deadline this time is enough. A shorter call can't tell a dead node from a new connection.
+/// Minimum time in microseconds that a call must have run before it reports a snapshot as lost at its deadline because
+/// a node is unreachable. A shorter call can't distinguish a dead node from one that is still connecting.
 const UNREACHABLE_MICROS_MIN: u64 = 1_000_000;
 
-/// Sends admitted requests of one user, until a deadline.
+/// Sends a user's admitted snapshot requests to specific nodes, retrying until a deadline.
 #[derive(Clone)]
 pub(crate) struct SnapshotRoute {
     pub(super) gateway: Gateway,
@@ -31,7 +32,7 @@ pub(crate) struct SnapshotRoute {
     pub(super) deadline: Time,
 }
 
-/// The answer of a node.
+/// A node's response to a snapshot request: either the snapshot's state or the result of a read.
 #[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
 pub(super) enum SnapshotReply {
     State(SnapshotAnswer),
@@ -39,13 +40,14 @@ pub(super) enum SnapshotReply {
 }
 
 impl SnapshotRoute {
-    /// A route for so long, and at most for [`DEADLINE_MAX`].
+    /// Creates a route whose deadline is `timeout` from now, capped at [`DEADLINE_MAX`].
     pub(crate) fn new(gateway: &Gateway, user: UserId, timeout: Duration) -> Self {
         let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
         Self { gateway: gateway.clone(), user, deadline }
     }
 
-    /// Asks a snapshot's coordinator or one of its pins, again and again. The snapshot is lost if that node is gone.
+    /// Sends a request to a snapshot's coordinator or to a node that pins one of its shards, retrying until the
+    /// deadline. Reports the snapshot as lost if that node was removed or stays unreachable.
     pub(super) async fn ask(
         &self,
         node: NodeId,
@@ -93,7 +95,7 @@ impl SnapshotRoute {
         }
     }
 
-    /// Makes one attempt, by a detour if the node can't be reached directly.
+    /// Sends the request to `node` once, relaying it through a third node if `node` is unreachable.
     pub(super) async fn ask_once(
         &self,
         node: NodeId,

@@ -1,7 +1,8 @@
-//! The streams on which watches wait at other nodes.
+//! The streams (*lanes*) that carry watch long polls to other nodes.
 //!
-//! A poll stays outstanding for seconds, and a stream takes only [`OUTSTANDING_MAX`] operations. So polls never share a
-//! stream with calls, and a node opens more streams as its polls grow. Each stream has a connection.
+//! A poll stays outstanding for seconds, and a stream allows only [`OUTSTANDING_MAX`] outstanding operations. Polls
+//! therefore never share a stream with ordinary calls, and a node opens more streams as the number of polls grows. Each
+//! stream has its own connection.
 
 use std::{
     collections::BTreeMap,
@@ -14,17 +15,21 @@ use kv_proto::limits::OUTSTANDING_MAX;
 
 use crate::support::locks::lock;
 
-/// Polls of one stream. The rest is room for those that this node has given up before the other one.
+/// Maximum number of watch polls per stream. The remaining capacity is headroom for polls that this node has abandoned
+/// but the remote node still holds.
 const LANE_POLLS_MAX: usize = OUTSTANDING_MAX - 24;
-/// Streams to one node. Further polls fail as overloaded, and their watches ask other replicas.
+/// Maximum number of watch poll streams to one node. Additional polls fail as overloaded, and their watches try other
+/// replicas.
 const LANES_MAX: usize = 64;
 
-/// The forwarders for each node. Each poll holds a reference to its forwarder.
+/// A pool of forwarders per remote node, for watch long polls. Each poll holds a reference to its forwarder, so the
+/// reference count tracks the load.
 #[derive(Default)]
 pub(super) struct Lanes(Mutex<BTreeMap<NodeId, Vec<Arc<Forwarder>>>>);
 
 impl Lanes {
-    /// A forwarder with room for a poll to a node. The caller keeps it until the poll has ended.
+    /// Returns a forwarder to `node` with capacity for another poll, creating one with `open` if necessary. The caller
+    /// must hold the forwarder until the poll finishes.
     pub(super) fn forwarder_for(
         &self,
         node: NodeId,
@@ -33,7 +38,8 @@ impl Lanes {
         let mut nodes = lock(&self.0);
         let lanes = nodes.entry(node).or_default();
         let polls = |lane: &Arc<Forwarder>| Arc::strong_count(lane) - 1;
-        // The last lane stays while the one before is more than half full, or it would be closed and opened all the time.
+        // Keep an idle last lane while the previous one is at least half full, to avoid constantly closing and
+        // reopening it.
         while matches!(&lanes[..], [.., before, last] if polls(last) == 0 && polls(before) < LANE_POLLS_MAX / 2) {
             lanes.pop();
         }
@@ -48,7 +54,7 @@ impl Lanes {
         Ok(lane)
     }
 
-    /// Closes the streams to nodes that have left the cluster.
+    /// Closes the streams to nodes that are no longer in the cluster.
     pub(super) fn retain(&self, map: &CheckedMap) {
         lock(&self.0).retain(|node, _| map.node(*node).is_some());
     }

@@ -1,8 +1,10 @@
-//! Drives one watch: sends the asks of its [`Watcher`], and gives it the answers from its [`Mailbox`].
+//! Drives a watch: sends the polls that its [`Watcher`] requests, and feeds it the responses from its [`Mailbox`].
 //!
-//! New polls leave only when the reader has taken all news of the answers that have come. Those for other nodes pass the [`Outbox`].
+//! New polls are sent only after the client has consumed all updates from the responses received so far. Polls for
+//! other nodes go through the [`Outbox`].
 //!
-//! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`StartLimiter`] from others.
+//! Invariant: the start of a watch is driven by a separate task, not by the client's reads. A stalled client therefore
+//! never holds a [`StartLimiter`] permit that other watches need.
 
 mod lanes;
 mod outbox;
@@ -42,12 +44,13 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// So many bytes of a token count as one followed shard. A caller can make a token with a key for each arc.
+/// Number of watch token bytes that count as one followed shard towards the watch limits. Size must count because a
+/// client can craft a token with a key for every arc of the hash ring.
 const TOKEN_BYTES_PER_SHARD: usize = 1024;
 
 type NewsBatch = Vec<(News, WatchToken)>;
 
-/// The state that all watches of a gateway share.
+/// State shared by all watches of a gateway.
 pub(super) struct WatchDriver {
     shared: Arc<Shared>,
     polls: Lanes,
@@ -59,22 +62,22 @@ struct OpenWatch {
     driver: Arc<WatchDriver>,
     reader: RangeReader,
     id: u64,
-    /// Whether the caller reads tokens with generations.
+    /// Whether the client supports watch tokens that include generation ids.
     has_generations: bool,
     stage: Stage,
     mailbox: Arc<Mailbox>,
-    /// News that the reader has not taken, and the account of the answer that has brought them.
+    /// Updates that the client hasn't consumed yet. `memory_charge` accounts for the poll response that they came from.
     news: std::vec::IntoIter<(News, WatchToken)>,
     memory_charge: Option<BacklogCharge>,
-    /// Polls whose answers found no room.
+    /// Polls to resend because there was no memory for their responses.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
     polls_to_retry: Vec<Box<Poll>>,
-    /// The time of the request, until it has its first response.
+    /// When the watch was requested. Cleared once the first response is recorded in the metrics.
     requested_at: Option<Instant>,
 }
 
 enum Stage {
-    /// A task has the watcher until its first news. The task ends when this is dropped.
+    /// A background task owns the watcher until it produces its first updates. Dropping the receiver cancels the task.
     Starting(oneshot::Receiver<Result<(Watcher, NewsBatch), Error>>),
     Running(Watcher),
 }
@@ -85,7 +88,7 @@ impl WatchDriver {
         Arc::new(Self { shared: Arc::clone(shared), polls, outbox, start_limiter })
     }
 
-    /// Opens a watch.
+    /// Admits and opens a watch, and returns its stream of responses.
     pub(super) fn open(
         self: &Arc<Self>,
         backlog: Arc<Backlog>,
@@ -102,13 +105,14 @@ impl WatchDriver {
         let map = shared.view.known_map()?;
         let (reader, revoked, line) = RangeReader::admit(shared, caller, Method::Watch.label(), range.clone())?;
 
-        // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
+        // A watch has one request in flight for each arc in its token, and a client can craft a token with any number
+        // of arcs.
         let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
         let arcs = range.arcs(map.map());
         let followed = arcs.len().max(in_token).max(token_bytes / TOKEN_BYTES_PER_SHARD);
         let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
             .and_then(|watcher| Ok((watcher, shared.clients.watches.slot(followed)?)));
-        // A watch may stay open for days, so its audit line does not wait for its end.
+        // A watch may stay open for days, so complete its audit line now.
         if let Some(line) = line {
             line.end(begun.as_ref().err());
         }
@@ -133,7 +137,7 @@ impl WatchDriver {
                     () = sender.closed() => return,
                     result = driver.start_limiter.run_limited(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
                 };
-                // The watch may have ended.
+                // The watch may already have been dropped.
                 let _gone = sender.send(result.map(|news| (watcher, news)));
             });
             Stage::Starting(started)
@@ -154,7 +158,8 @@ impl WatchDriver {
         Ok(reader::items(watch, revoked))
     }
 
-    /// Drives a watcher until it has started. No answer has events until then.
+    /// Drives a watcher until it has started, and returns its first updates. No poll response contains events before
+    /// then.
     async fn first_news(
         self: &Arc<Self>,
         user: UserId,
@@ -178,7 +183,7 @@ impl WatchDriver {
         }
     }
 
-    /// Gives a watcher the result of its ask with this id.
+    /// Passes the result of the poll `id` to the watcher, and returns the resulting updates.
     fn handle_response(
         &self,
         mailbox: &Mailbox,
@@ -186,12 +191,13 @@ impl WatchDriver {
         id: u64,
         result: Result<Option<Box<Changes>>, Error>,
     ) -> Result<NewsBatch, Error> {
-        // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
+        // Time during which this node held polls back must not count towards a shard's failure timeout. Progress
+        // notifications are scheduled by the real time.
         let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.time_excluding_holds(clock::now()) };
         watcher.handle_response(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
     }
 
-    /// Sends a poll for each arc that has none.
+    /// Sends a poll for each watched arc of the hash ring that has no poll in flight.
     fn send_polls(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
         for ask in watcher.next_calls(&*self.shared.view.known_map()?, self.shared.identity.node()) {
             self.send(user, Duration::from_micros(ask.backoff_micros), Poll::new(mailbox, ask));
@@ -199,7 +205,8 @@ impl WatchDriver {
         Ok(())
     }
 
-    /// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
+    /// Sends a poll after the delay `pause`. The response is delivered to the poll's mailbox, whether or not the client
+    /// is reading.
     fn send(self: &Arc<Self>, user: UserId, pause: Duration, poll: Box<Poll>) {
         if !pause.is_zero() {
             let driver = Arc::clone(self);
@@ -219,7 +226,7 @@ impl WatchDriver {
         }
     }
 
-    /// Sends a poll that has a place in its window, and passes the place on.
+    /// Sends a poll that holds a slot in its outbox window, then hands the slot to the next queued poll.
     fn send_remote(self: Arc<Self>, (user, poll): OutgoingPoll) {
         tokio::spawn(async move {
             let result = {
@@ -247,10 +254,11 @@ impl WatchDriver {
         let node = poll.node;
         let lane = self.polls.forwarder_for(node, || forwarder(shared))?;
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
-        // The other node answers after half of this time at the latest.
+        // The remote node responds after at most half of this timeout.
         let timeout = Duration::from_micros(poll.deadline_micros.into());
         let remote = RemoteOperation { to: node, shard: poll.shard, user, call, timeout, fails_if_unresponsive: false };
-        // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
+        // Only the leader can start a watch, so that request may be relayed. Later polls aren't: any replica can serve
+        // them, and a relay's stream is shared with ordinary calls, so a long poll must not wait on it.
         let sent = if poll.changes().after.is_none() {
             remote.send(Epoch(0), shared, &lane).await
         } else {
@@ -303,7 +311,7 @@ impl Source for OpenWatch {
 }
 
 impl OpenWatch {
-    /// The next response that the answers so far give.
+    /// Returns the next response for the client from the poll results received so far, or `None` if there is none yet.
     fn response(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
         loop {
             if let Some((news, token)) = self.news.next() {
@@ -335,7 +343,7 @@ impl OpenWatch {
         }
     }
 
-    /// Counts the request as answered, once.
+    /// Records the watch request's latency and outcome in the metrics. Only the first call has an effect.
     fn record_response(&mut self, error: Option<&Error>) {
         if let Some(since) = self.requested_at.take() {
             self.driver.shared.metrics.requests.record_response(Method::Watch, since.elapsed(), error);

@@ -1,11 +1,12 @@
-//! Paces the polls that go to other nodes.
+//! Flow control for watch polls sent to other nodes.
 //!
-//! Thousands of watches may list their keys at once, or lose their replica at once. Their polls would spend their deadlines in the queues
-//! of both nodes, and each retry would add to the load. So only a window of polls leaves for one replica at a time. The others wait
-//! here in order, without a task, and their deadlines have not begun. The limit of followed shards bounds their number.
+//! Thousands of watches may list their keys or lose their replica at the same time. Their polls would time out in the
+//! queues of both nodes, and each retry would add to the load. Only a limited window of polls is therefore in flight to
+//! each replica. The rest wait here in FIFO order, without a task, and their deadlines don't start until they are sent.
+//! Their number is bounded by the limit on followed shards.
 //!
-//! Invariant: a poll gives up its place in the window whether or not its watch is read, and after [`SLOT_HOLD_MAX`] at the
-//! latest. A replica that is silent delays no poll for another one.
+//! Invariant: a poll releases its slot in the window whether or not its watch is being read, and after
+//! [`SLOT_HOLD_MAX`] at the latest. An unresponsive replica never delays polls for another replica.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,14 +19,16 @@ use tokio::{task::yield_now, time::sleep};
 
 use crate::{net::replies::mailbox::Poll, support::locks::lock};
 
-/// The windows of all shards have about so many places together.
+/// Approximate total number of in-flight poll slots, which is divided among the windows of all shards.
 const SLOTS_TOTAL: usize = 768;
-/// Least and most places of one window.
+/// Minimum and maximum number of in-flight poll slots per window.
 const WINDOW_SIZE_BOUNDS: (usize, usize) = (4, 64);
-/// A poll without an answer gives up its place after so long. It may wait for a lock, which other polls do not need.
+/// Maximum time that an unanswered poll holds its window slot. The poll may be waiting for a lock that other polls
+/// don't need.
 const SLOT_HOLD_MAX: Duration = Duration::from_millis(250);
 
-/// The polls that share a window. Watches that run do not wait behind those that begin.
+/// Identifies a flow control window for watch polls. Running watches use a different window than starting ones, so they
+/// never queue behind them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WindowKey {
     node: NodeId,
@@ -38,14 +41,15 @@ impl WindowKey {
         Self { node: poll.node, shard: poll.shard, waits_for_changes: poll.waits_for_changes() }
     }
 
-    /// Ends when a poll that has no answer yet must give up its place.
+    /// Waits until a poll that is still unanswered must release its window slot.
     pub(super) async fn slot_timeout(self) {
-        // The answer to a poll that waits for changes says nothing about the load. Such a poll only lets other tasks run first.
+        // The response time of a long poll for changes says nothing about load, so such a poll holds its slot only long
+        // enough for other tasks to run.
         if self.waits_for_changes { yield_now().await } else { Box::pin(sleep(SLOT_HOLD_MAX)).await }
     }
 }
 
-/// A poll, and the user for which it is sent.
+/// A watch poll, and the user on whose behalf it is sent.
 pub(super) type OutgoingPoll = (UserId, Box<Poll>);
 
 #[derive(Default)]
@@ -54,12 +58,14 @@ struct Window {
     waiting: VecDeque<OutgoingPoll>,
 }
 
-/// The windows in which a poll has a place.
+/// Limits the number of watch polls in flight to each remote replica, and queues the rest. Only windows with an
+/// occupied slot are stored.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<BTreeMap<WindowKey, Window>>);
 
 impl Outbox {
-    /// Returns the poll if it has got a place, and otherwise keeps it. The cluster has so many shards.
+    /// Acquires a window slot and returns the poll for sending, or queues the poll and returns `None`. `shards` is the
+    /// number of shards in the cluster, which determines the window size.
     pub(super) fn acquire_or_queue(
         &self,
         (user, poll): OutgoingPoll,
@@ -77,7 +83,7 @@ impl Outbox {
         None
     }
 
-    /// Gives up a place. Returns the poll that gets it.
+    /// Releases a slot in the window `line`. Returns the queued poll that takes over the slot, if any.
     pub(super) fn release(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
@@ -111,7 +117,7 @@ mod tests {
         telemetry::metrics::Metrics,
     };
 
-    /// With so many shards a window has four places.
+    /// A shard count large enough that each window has the minimum of four slots.
     const SHARDS: usize = 1_000;
 
     fn mailboxes(count: usize) -> Vec<Arc<Mailbox>> {

@@ -1,12 +1,13 @@
-//! Lets only a few watches start at a time. The others wait in order, and ask nothing meanwhile.
+//! Limits how many watches start concurrently. The others wait in FIFO order, and send no requests meanwhile.
 //!
-//! A start needs the leader of each shard of its range. Thousands of starts at once would delay the heartbeats of those leaders
-//! until they are deposed, and the retries of all of them would then keep new leaders from being elected.
+//! Starting a watch involves the leader of every shard in its range. Thousands of concurrent starts would delay those
+//! leaders' heartbeats until they lose leadership, and the resulting retries would then prevent new leaders from being
+//! elected.
 //!
-//! A watch follows one shard or all. Each shard has a queue, and the watches of all shards have one more. So a watch waits only
-//! behind others that need the same shards. The limit of watches bounds the queues.
+//! A watch follows either one shard or all of them. There is one queue per shard, plus one for watches of all shards,
+//! so a watch waits only behind others that need the same shards. The limit on watches bounds the queues.
 //!
-//! A watch that resumes from a token does not queue. Time in the queue does not count towards the 10 s after which a
+//! A watch that resumes from a token doesn't queue. Time in the queue doesn't count towards the 10 s after which a
 //! watch fails with `NoQuorum`. But if a start fails that way, the watches queued behind it fail too.
 
 use std::{
@@ -22,20 +23,24 @@ use tokio::sync::Semaphore;
 
 use crate::support::locks::lock;
 
-/// Most watches of one queue that start at a time.
+/// Maximum number of watches from one queue that start concurrently.
 const CONCURRENT_STARTS_MAX: usize = 64;
-/// Most shards that they follow, added up. A watch that follows more starts alone.
+/// Maximum total number of shards followed by the concurrently starting watches of one queue. A watch that follows more
+/// shards than this starts alone.
 const SHARDS_MAX: usize = 768;
 
-/// The queue of each shard. `None` is that for all shards.
+/// Limits concurrent watch starts, with one queue per shard. The key `None` is the queue for watches that follow all
+/// shards.
 #[derive(Default)]
 pub(super) struct StartLimiter(Mutex<BTreeMap<Option<ShardId>, Arc<Semaphore>>>);
 
 impl StartLimiter {
-    /// Runs the start of a watch that follows so many shards, when its turn has come.
+    /// Waits for a permit, then runs `start` for a watch that follows `shards` shards. `only` is the watch's shard if
+    /// it follows just one.
     ///
     /// # Errors
-    /// That of the start. If a shard does not serve a start, all that wait behind it fail too. Otherwise each would take 10 s more.
+    /// Returns the error from `start`. If a start fails because a shard is unavailable, all starts queued behind it
+    /// fail too. Otherwise each of them would take another 10 s to time out.
     pub(super) async fn run_limited<T>(
         &self,
         only: Option<ShardId>,
