@@ -95,7 +95,7 @@ pub enum Previous {
     Absent,
     /// The key held this entry before the write.
     Entry(Entry),
-    /// The write requested the previous entry, but was retried so much later that the shard no longer had the entry
+    /// The write requested the previous entry, but by the time it was retried, the shard no longer had that entry
     /// cached.
     Unavailable,
 }

@@ -27,7 +27,7 @@ use super::{
 use crate::model::{error::Result, poison::lock};
 
 /// Maximum number of long-poll links to one node. Together they carry 64,000 long polls, which stays below the
-/// per-shard limit. Any further long poll fails with `Overloaded`.
+/// per-shard limit. Long polls beyond that fail with `Overloaded`.
 const WAIT_LINKS_MAX: u8 = 64;
 /// Number of long polls allowed per 1,024 slots on a link. The remaining slots are headroom for threads that choose the
 /// same link concurrently.

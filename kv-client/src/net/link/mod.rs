@@ -187,7 +187,7 @@ pub(crate) struct Link {
 impl Link {
     /// Creates a link to the node at `address`. The link connects lazily, when there is something to send.
     ///
-    /// Its tasks run on `runtime` until the link is dropped.
+    /// The link's tasks run on `runtime` until it is dropped.
     pub(crate) fn open(
         runtime: &Handle,
         node: NodeId,
