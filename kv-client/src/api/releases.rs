@@ -1,5 +1,5 @@
-//! The releases of locks and jobs that run in the background after a drop. [`Client::close`](crate::Client::close) waits
-//! for them.
+//! Tracks the background tasks that release dropped locks and claimed jobs, so that
+//! [`Client::close`](crate::Client::close) can wait for them.
 
 use std::{
     sync::{Arc, Mutex},
@@ -22,10 +22,12 @@ use crate::{
     net::spawned_future::runtime_ended,
 };
 
-/// A failure is reported for so long. By default, the lock or the job is free afterwards anyway.
+/// Maximum age of a failed release that is still reported. With default settings, the lock or job has expired by then
+/// anyway.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// The releases of a client and its clones. Each ends by its own deadline.
+/// Tracks the background releases of locks and jobs for a client and its clones. Each release is bounded by its own
+/// deadline.
 #[derive(Default)]
 pub(crate) struct Releases {
     state: Mutex<State>,
@@ -35,12 +37,12 @@ pub(crate) struct Releases {
 #[derive(Default)]
 struct State {
     running: usize,
-    /// The last failure that was not reported yet, and its time.
+    /// The most recent release failure that hasn't been reported yet, and when it occurred.
     failure: Option<(Error, Instant)>,
 }
 
 impl Releases {
-    /// Runs a release in the background.
+    /// Spawns `release` as a background task and tracks it until it finishes.
     pub(crate) fn spawn(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -50,8 +52,9 @@ impl Releases {
         runtime.spawn(release.map(|result| running.end(result)).boxed());
     }
 
-    /// Runs a call that takes a lock or jobs to its end, in a task. If the caller is gone by then, the result is dropped,
-    /// which releases them.
+    /// Runs `call`, which acquires a lock or claims jobs, to completion in a separate task, shielding it from
+    /// cancellation. If the caller drops the returned future, the task's result is dropped, which releases whatever it
+    /// acquired.
     pub(crate) fn shield<F>(
         self: &Arc<Self>,
         call: F,
@@ -62,9 +65,10 @@ impl Releases {
         Shielded { task: Some(tokio::spawn(call)), runtime: Handle::current(), releases: Arc::clone(self) }.join()
     }
 
-    /// Waits until none is running.
+    /// Waits until all background releases have finished. Fails if `deadline` passes first, or if a release failed
+    /// recently.
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<()> {
-        // The wait begins before the count is read, so that an end in between is not missed.
+        // Register for the notification before reading the count, to avoid a lost wakeup.
         let all_ended = self.all_ended.notified();
         let is_any_running = lock(&self.state).running > 0;
         if is_any_running && timeout_at(deadline, all_ended).await.is_err() {
@@ -79,7 +83,7 @@ impl Releases {
     }
 }
 
-/// Counts a release until it is dropped, which the end of its runtime does too.
+/// A guard that counts a release as running until the guard is dropped, which also happens when the runtime shuts down.
 struct Running {
     releases: Arc<Releases>,
     failure: Option<Error>,
@@ -92,7 +96,7 @@ impl Running {
     }
 
     fn end(mut self, result: Result<()>) {
-        // A lock that was lost, or the job of a deleted topic, needs no release.
+        // These errors aren't failures: a lost lock or a job in a deleted topic doesn't need to be released.
         self.failure = result.err().filter(|error| !matches!(error.kind(), ErrorKind::Conflict | ErrorKind::NotFound));
     }
 }
@@ -110,7 +114,8 @@ impl Drop for Running {
     }
 }
 
-/// A task that counts as a release once its caller has left it.
+/// A handle to a task that must run to completion. If the caller drops the handle early, the task is tracked as a
+/// background release.
 struct Shielded<T: Send + 'static> {
     task: Option<JoinHandle<T>>,
     runtime: Handle,
@@ -127,7 +132,8 @@ impl<T: Send> Shielded<T> {
 
 impl<T: Send> Drop for Shielded<T> {
     fn drop(&mut self) {
-        // The drop of the result begins the real release before this one ends, so the count has no gap.
+        // Dropping the result starts the actual release before this placeholder finishes, so the count never drops to
+        // zero in between.
         if let Some(task) = self.task.take() {
             self.releases.spawn(&self.runtime, task.map(drop).map(Ok));
         }

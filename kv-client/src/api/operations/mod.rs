@@ -1,4 +1,5 @@
-//! One file for each kind of operation. Each is a builder: the application sets options first, then awaits it.
+//! The client's operations, one per module. Each operation is a builder: the application sets its options and then
+//! awaits it.
 
 pub(crate) mod bulk;
 pub(crate) mod expiry;
@@ -14,5 +15,5 @@ pub(crate) mod write;
 
 use std::pin::Pin;
 
-/// The future of a request, into which `.await` turns the builder.
+/// The boxed future that a request builder is converted into when it is awaited.
 pub type Call<T> = Pin<Box<dyn Future<Output = T> + Send>>;

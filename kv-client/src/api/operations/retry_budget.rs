@@ -1,16 +1,18 @@
-//! The time of a call that tries again after conflicts.
+//! Time budget for calls that retry after conflicts.
 //!
-//! A write that the deadline cuts short has an unknown outcome, while one that is never sent has certainly not happened.
-//! So no round begins with less time than it is likely to need.
+//! A write that is interrupted by the deadline has an unknown outcome, whereas a write that was never sent definitely
+//! did not happen. So an attempt only starts if enough time is left for it to be likely to finish.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The reserve is a quarter of the call's time but at most this, unless writes have been slow.
+/// Upper bound on the base time reserve for a write attempt, which is otherwise a quarter of the call's timeout. Slow
+/// writes can raise the actual reserve above this.
 const BASE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
-/// The deadline of a call, and the duration of its writes. The time that the application takes does not count for these.
+/// Tracks a call's deadline and its slowest write, to decide whether there is time for another attempt. Write durations
+/// exclude time spent in application code.
 #[derive(Debug)]
 pub(crate) struct RetryBudget {
     pub(crate) deadline: Instant,
@@ -19,23 +21,24 @@ pub(crate) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// A call that begins now.
+    /// Creates the budget for a call that starts now and must finish within `total`.
     pub(crate) fn within(total: Duration) -> Self {
         let total = total.min(crate::api::backend::TIMEOUT_MAX);
         Self { deadline: Instant::now() + total, total, slowest_write: Duration::ZERO }
     }
 
-    /// Notes the answer to a write that began then.
+    /// Records the duration of a write that started at `began` and just completed.
     pub(crate) fn record_write(&mut self, began: Instant) {
         self.slowest_write = self.slowest_write.max(began.elapsed());
     }
 
-    /// Whether another round may begin after this pause.
+    /// Returns whether there would still be enough time for another attempt after waiting for `pause`.
     pub(crate) fn has_time_after(&self, pause: Duration) -> bool {
         Instant::now() + pause + self.reserve() < self.deadline
     }
 
-    /// Whether the write of this round may still begin, after reads and work of the application that took their time.
+    /// Returns whether there is still enough time to send the current attempt's write, now that its reads and
+    /// application code have run.
     pub(crate) fn has_time_to_write(&self) -> bool {
         Instant::now() + self.reserve() / 2 < self.deadline
     }
@@ -45,8 +48,9 @@ impl RetryBudget {
     }
 }
 
-/// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
-/// concurrent updates of a key do not all return at once.
+/// Returns the backoff before the next retry, given the number of earlier conflicts. The delay is zero if `conflicts`
+/// is 0. Otherwise it is random with an exponentially growing bound, so that concurrent updates of a key don't all
+/// retry at the same time.
 pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
     match conflicts {
         0 => Duration::ZERO,

@@ -1,9 +1,10 @@
-//! Scans: the entries of a range in byte order, over all shards.
+//! Range scans, which return entries from all shards in lexicographic key order.
 //!
-//! The core's [`ScanMerger`] says which pages to ask for, and merges them. This module sends each request like a get.
+//! The core's [`ScanMerger`] decides which pages to request and merges the responses. This module sends each page
+//! request the same way as a get.
 //!
-//! Invariant: nothing is fetched before the caller has taken the page before. So a scan that is not read holds no
-//! connection back, and its memory is bounded.
+//! Invariant: the next page is only fetched after the caller has consumed the previous one. So a scan that isn't being
+//! read doesn't stall a connection, and its memory use is bounded.
 
 use std::{
     fmt,
@@ -37,16 +38,16 @@ use crate::{
     },
 };
 
-/// Most requests of one scan that run at once. The next one begins when one is answered.
+/// Maximum number of in-flight page requests per scan. Further requests are sent as responses arrive.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 
-/// A read of a range of keys; made by [`Client::scan`](crate::Client::scan).
+/// A range scan request, created by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is awaited, or its stream is read"]
 pub struct Scan {
     backend: Backend,
     keys: Keys,
-    /// The positions of the keys: all, or those of a partition.
+    /// The part of the hash ring to scan: the whole ring, or the arc of one partition of a parallel scan.
     arc: Arc,
     after: Option<Bytes>,
     reverse: bool,
@@ -77,43 +78,45 @@ impl Scan {
         Self { arc: partition.arc, ..Self::new(backend, keys) }
     }
 
-    /// Gives the highest key first.
+    /// Returns entries in descending key order.
     pub fn reverse(mut self) -> Self {
         self.reverse = true;
         self
     }
 
-    /// Gives at most this many entries.
+    /// Sets the maximum number of entries to return.
     pub fn limit(mut self, limit: u64) -> Self {
         self.limit = Some(limit);
         self
     }
 
-    /// Leaves the values out: all entries have an empty one.
+    /// Fetches only the keys. Every returned entry has an empty value.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// Begins behind this key, in the direction of the scan. An empty key stands for the beginning.
+    /// Starts the scan just after `key` (exclusive), in the direction of the scan. An empty key starts from the
+    /// beginning.
     pub fn after(mut self, key: impl AsRef<[u8]>) -> Self {
         self.after = Some(Bytes::copy_from_slice(key.as_ref())).filter(|key| !key.is_empty());
         self
     }
 
-    /// Sets how fresh the entries must be. Each page has the promise of a get with this consistency.
+    /// Sets the read consistency. Each page has the same freshness guarantee as a get with this consistency.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Sets the deadline of each page. The scan as a whole has none.
+    /// Sets the deadline for fetching each page. The scan as a whole has no deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// The entries, one by one. A page has at most 1,000 entries or 1 MiB, and is fetched when the one before is used up.
+    /// Returns the scan's entries as a stream. Entries are fetched in pages of at most 1,000 entries or 1 MiB, and the
+    /// next page is only fetched once the previous one is consumed.
     pub fn stream(self) -> Entries {
         let pages = self.begin().map_ok(|begun| stream::try_unfold(begun, Self::next_page)).try_flatten_stream();
         let entries = pages.map_ok(|page| stream::iter(page).map(|found| Ok(found.into()))).try_flatten();
@@ -152,7 +155,7 @@ impl Scan {
     }
 }
 
-/// Reads a page of one shard.
+/// Fetches one page of scan results from a single shard.
 pub(super) async fn read_page(
     backend: &Backend,
     request: PageRequest,
@@ -165,7 +168,7 @@ pub(super) async fn read_page(
     }
 }
 
-/// Cuts a range by the client's map.
+/// Splits a key range into partitions for a parallel scan, based on the client's shard map.
 pub(crate) async fn partitions(backend: &Backend, keys: Keys, deadline: Option<Duration>) -> Result<Vec<Partition>> {
     let range = keys.checked()?;
     backend.with_map(deadline, |map| parallel::Partition::all(&range, map).into_iter().map(Partition).collect()).await
@@ -180,14 +183,15 @@ impl IntoFuture for Scan {
     }
 }
 
-/// The entries of a scan, as a [`Stream`]; made by [`Scan::stream`]. An error is its last item.
+/// A [`Stream`] of scan results, created by [`Scan::stream`]. The stream ends after the first error.
 #[must_use = "nothing is read until the stream is"]
 pub struct Entries {
     entries: BoxStream<'static, Result<KeyEntry>>,
 }
 
 impl Entries {
-    /// The next entry; `None` at the end. No entry is lost if the future is dropped.
+    /// Returns the next entry, or `None` at the end of the scan. This is cancel safe: no entry is lost if the future is
+    /// dropped.
     pub async fn next(&mut self) -> Option<Result<KeyEntry>> {
         self.entries.next().await
     }

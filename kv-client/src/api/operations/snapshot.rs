@@ -1,4 +1,5 @@
-//! Snapshots. Their reads are the ordinary builders, on a backend that answers from one moment.
+//! Point-in-time snapshots. Snapshot reads use the ordinary request builders, with a backend that serves every read as
+//! of the same moment.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +17,7 @@ use crate::{
     model::{error::Result, keys::Keys, types::KeyEntry},
 };
 
-/// The opening of a snapshot; made by [`Client::snapshot`](crate::Client::snapshot).
+/// A request to open a snapshot, created by [`Client::snapshot`](crate::Client::snapshot).
 #[derive(Debug)]
 #[must_use = "nothing is opened until it is awaited"]
 pub struct OpenSnapshot {
@@ -30,7 +31,7 @@ impl OpenSnapshot {
         Self { backend, keys, deadline: None }
     }
 
-    /// Sets the deadline of the opening. Each read has its own.
+    /// Sets the deadline for opening the snapshot. Each later read has its own deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -49,17 +50,19 @@ impl IntoFuture for OpenSnapshot {
     }
 }
 
-/// The keys of a range as they were at one moment; made by [`Client::snapshot`](crate::Client::snapshot).
+/// A consistent point-in-time view of a key range, created by [`Client::snapshot`](crate::Client::snapshot).
 ///
-/// It renews itself, for up to six hours. It is closed in the background once all its clones and their reads are
-/// dropped. If the program ends right afterwards, call [`Snapshot::close`], or the nodes keep it for another minute.
+/// The snapshot is renewed automatically for up to six hours. It is closed in the background once all its clones and
+/// their reads are dropped. If the program exits right after that, call [`Snapshot::close`] first, or the nodes will
+/// retain the snapshot for another minute.
 ///
-/// Its reads use neither the near-cache nor the client's default consistency.
+/// Snapshot reads bypass the near-cache and ignore the client's default consistency.
 ///
 /// # Errors
-/// Each read has the errors of its namesake in the client, and these:
-/// * `HistoryLost` if the snapshot has ended. The message says why. Open a new one, and read from the start.
-/// * `Invalid` for keys outside the snapshot's range, and for a stale or bounded read.
+/// Each read can fail like the client method of the same name, and also with:
+/// * `HistoryLost` if the snapshot is no longer available. The error message gives the reason. Open a new snapshot and
+///   restart the reads.
+/// * `Invalid` for keys outside the snapshot's range, and for stale or bounded-staleness reads.
 #[derive(Clone, Debug)]
 #[must_use = "the snapshot is closed when it is dropped"]
 pub struct Snapshot {
@@ -67,22 +70,23 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Reads a key, as [`Client::get`](crate::Client::get) does.
+    /// Reads a key from the snapshot, like [`Client::get`](crate::Client::get).
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         Get::new(self.backend.clone(), key.as_ref())
     }
 
-    /// Reads keys in byte order, as [`Client::scan`](crate::Client::scan) does.
+    /// Scans a key range of the snapshot in lexicographic order, like [`Client::scan`](crate::Client::scan).
     pub fn scan(&self, keys: impl Into<Keys>) -> Scan {
         Scan::new(self.backend.clone(), keys.into())
     }
 
-    /// Counts keys and adds up counters, as [`Client::count`](crate::Client::count) does.
+    /// Counts keys and sums counters in the snapshot, like [`Client::count`](crate::Client::count).
     pub fn count<'a>(&self, keys: impl Into<Keys>) -> Count<'a> {
         Count::whole(self.backend.clone(), keys.into())
     }
 
-    /// Counts for each prefix of the next level, as [`Client::count_by`](crate::Client::count_by) does.
+    /// Counts the snapshot's keys under `prefix`, grouped by the part of the key up to the next `separator`, like
+    /// [`Client::count_by`](crate::Client::count_by).
     pub fn count_by<'a>(
         &self,
         prefix: impl AsRef<[u8]>,
@@ -91,7 +95,7 @@ impl Snapshot {
         Count::grouped(self.backend.clone(), prefix.as_ref(), separator.as_ref())
     }
 
-    /// Folds entries in parallel, as [`Client::map_reduce`](crate::Client::map_reduce) does.
+    /// Maps and reduces the snapshot's entries in parallel, like [`Client::map_reduce`](crate::Client::map_reduce).
     pub fn map_reduce<T: Send + 'static>(
         &self,
         keys: impl Into<Keys>,
@@ -101,10 +105,11 @@ impl Snapshot {
         MapReduce::new(self.backend.clone(), keys.into(), Box::new(map), Box::new(reduce))
     }
 
-    /// Ends the snapshot, also for its clones and open scans, and waits up to 5 s until the cluster has heard of that.
+    /// Closes the snapshot, including its clones and open scans, and waits up to 5 s for the cluster to acknowledge.
     ///
     /// # Errors
-    /// If the cluster could not be told. It then frees the snapshot within a minute. Earlier results stay valid.
+    /// Fails if the cluster could not be notified, in which case the cluster frees the snapshot within a minute. The
+    /// results of earlier reads remain valid.
     pub async fn close(&self) -> Result<()> {
         self.backend.close_snapshot().await
     }

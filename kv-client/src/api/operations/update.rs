@@ -1,9 +1,9 @@
-//! [`Client::update`](crate::Client::update): reads an entry, lets the application decide, and writes the result if no
-//! other writer has come between.
+//! Read-modify-write for a single key ([`Client::update`](crate::Client::update)): reads the entry, passes it to the
+//! application's closure, and writes the result unless another writer changed the key in between.
 //!
-//! Each write is conditional on the revision that the decision was based on, so no other writer's change is lost. Only
-//! a conflict starts another round, because it proves that the write had no effect. A write with an unknown outcome
-//! ends the update, as it ends a put.
+//! Each write is conditional on the revision that the closure was given, so concurrent changes are never lost. The
+//! update is only retried after a conflict, because a conflict proves that the write had no effect. A write with an
+//! unknown outcome fails the update, just as it fails a put.
 
 use std::{
     fmt,
@@ -28,15 +28,16 @@ use crate::{
     },
 };
 
-/// The decision of an update's closure. Any value that [`Client::put`](crate::Client::put) takes converts into `Next::Put`.
+/// The action that an update's closure returns for the key. Any value accepted by [`Client::put`](crate::Client::put)
+/// converts into `Next::Put`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
-    /// Write this value.
+    /// Write this value to the key.
     Put(Bytes),
     /// Delete the key.
     Delete,
-    /// Keep the key as it is, and write nothing.
+    /// Leave the key unchanged, without writing anything.
     Keep,
 }
 
@@ -46,12 +47,13 @@ impl<T: Into<Bytes>> From<T> for Next {
     }
 }
 
-/// A change that depends on the key's current entry; made by [`Client::update`](crate::Client::update) and
-/// [`Client::try_update`](crate::Client::try_update). `E` is the type of its error.
+/// A read-modify-write request for one key, created by [`Client::update`](crate::Client::update) or
+/// [`Client::try_update`](crate::Client::try_update). `E` is the error type.
 ///
-/// The new value is written like a put: the key becomes permanent, unless [`ttl`](Self::ttl) or [`keep_ttl`](Self::keep_ttl) is set.
+/// The new value is written like a put, so the key never expires unless [`ttl`](Self::ttl) or
+/// [`keep_ttl`](Self::keep_ttl) is set.
 ///
-/// It stops retrying shortly before its deadline, so that it rarely ends with an unknown outcome.
+/// The update stops retrying shortly before its deadline, so that it rarely fails with an unknown outcome.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Update<'a, E = Error> {
     backend: Backend,
@@ -61,7 +63,7 @@ pub struct Update<'a, E = Error> {
     expiry: Expiry,
 }
 
-/// The deadline that a new value gets.
+/// The time-to-live options for the value that an update writes.
 #[derive(Clone, Copy, Default)]
 struct Expiry {
     ttl: Option<Duration>,
@@ -77,21 +79,21 @@ impl<'a, E: From<Error>> Update<'a, E> {
         Self { backend, key: Bytes::copy_from_slice(key), decide, deadline: None, expiry: Expiry::default() }
     }
 
-    /// Gives a new value this time to live, as [`Put::ttl`](crate::Put::ttl) does. Together with [`keep_ttl`](Self::keep_ttl)
-    /// it is only for a key that is new.
+    /// Sets the time to live for the new value, like [`Put::ttl`](crate::Put::ttl). If [`keep_ttl`](Self::keep_ttl) is
+    /// also set, `ttl` only applies when the key doesn't exist yet.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.expiry.ttl = Some(ttl);
         self
     }
 
-    /// Lets a key that exists keep its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. If the key expires meanwhile,
-    /// the closure runs again and sees it absent.
+    /// Preserves the expiry time of an existing key, like [`Put::keep_ttl`](crate::Put::keep_ttl). If the key expires
+    /// during the update, the closure is rerun with the key absent.
     pub fn keep_ttl(mut self) -> Self {
         self.expiry.keep_ttl = true;
         self
     }
 
-    /// Sets the deadline of the whole update, with all its rounds.
+    /// Sets the deadline for the whole update, including retries.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -103,8 +105,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let began = Instant::now();
         let left = || deadline.saturating_sub(began.elapsed());
 
-        // Linearizable whatever the client's default is, because the decision to keep an entry is not checked by any
-        // write.
+        // Always read linearizably, regardless of the client's default. If the closure leaves the entry unchanged,
+        // there is no conditional write to detect a stale read.
         let read =
             || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
         let mut held = read().await?;
@@ -137,7 +139,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
     }
 }
 
-/// Carries out a decision that was based on `held`, and returns the key's entry after it.
+/// Applies the closure's decision `next`, conditional on the key still being at the revision of `held`. Returns the
+/// key's resulting entry.
 async fn write(
     backend: &Backend,
     key: &[u8],
@@ -177,8 +180,8 @@ async fn settle<What>(
     deadline: Duration,
 ) -> Result<Receipt> {
     let change = change.if_revision(revision).durability(Durability::Sync).deadline(deadline);
-    // After a conflict, another is likely. It then includes the current entry, which saves a read. Before, the old
-    // value would only cost bytes.
+    // After one conflict another is likely, so request the previous entry: the conflict error then includes it, which
+    // saves a read. Without contention, the old value would only waste bandwidth.
     if is_contended { change.return_previous().await } else { change.await }
 }
 

@@ -1,11 +1,11 @@
-//! Watches: the changes of a range of keys, each once and in order.
+//! Watches, which deliver every change to a key range exactly once and in order.
 //!
-//! A backend gives a [`Feed`] of news, each with the token behind it: that of a cluster comes from a
-//! [follower](crate::net::watch::follower).
-//! [`Watching`] gives out the events one by one, and moves its own token behind each.
+//! The backend provides a [`Feed`] of updates (`News`), each paired with the token that resumes after it. For a
+//! cluster, the feed comes from a [follower](crate::net::watch::follower). [`Watching`] yields the events one at a time
+//! and advances its own token past each event.
 //!
-//! Invariant: the feed is read only when all events of the news before were given out. So a feed that resumes behind its
-//! last news neither repeats nor skips an event.
+//! Invariant: the feed is only polled once all events of the previous update have been yielded. So a feed that resumes
+//! after its last update neither repeats nor skips an event.
 
 use std::{
     collections::VecDeque,
@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// A watch that has not started yet; made by [`Client::watch`](crate::Client::watch).
+/// A request to start a watch, created by [`Client::watch`](crate::Client::watch).
 #[derive(Clone, Debug)]
 #[must_use = "nothing is watched until it is awaited"]
 pub struct Watch {
@@ -49,26 +49,26 @@ impl Watch {
         Self { backend, keys, after: None, initial: false, keys_only: false, deadline: None }
     }
 
-    /// Begins with an [`Event::Exists`] for each key that exists, and then [`Event::Synced`]. Ignored with
-    /// [`Watch::after`].
+    /// Starts the watch with an [`Event::Exists`] for each existing key, followed by [`Event::Synced`]. This option is
+    /// ignored if [`Watch::after`] is set.
     pub fn initial(mut self) -> Self {
         self.initial = true;
         self
     }
 
-    /// Resumes after the token of an earlier watch of the same keys.
+    /// Resumes from `token`, which must come from an earlier watch of the same keys.
     pub fn after(mut self, token: WatchToken) -> Self {
         self.after = Some(token);
         self
     }
 
-    /// Leaves the values out: all entries have an empty one.
+    /// Omits values from events. Every entry has an empty value.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
-    /// Sets the deadline of the start. The watch itself has none.
+    /// Sets the deadline for starting the watch. A running watch has no deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -108,33 +108,36 @@ impl IntoFuture for Watch {
     }
 }
 
-/// An event of a watch. Its entries have no `ttl`, whether or not the key has a time to live.
+/// An event delivered by a watch. Entries in events never have `ttl` set, even if the key has a time to live.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The key was written.
+    /// A key was created or overwritten.
     Put(KeyEntry),
-    /// The key exists. The watch lists it at its start, or after a loss of history.
+    /// An existing key, reported in the listing at the start of the watch or after [`Event::HistoryLost`].
     Exists(KeyEntry),
-    /// The key was deleted.
+    /// A key was deleted.
     Delete {
-        /// The key.
+        /// The deleted key.
         key: Bytes,
-        /// The revision of the delete.
+        /// The revision at which the key was deleted.
         revision: Revision,
     },
-    /// The key's time to live has ended.
+    /// A key was removed because its time to live elapsed.
     Expired {
-        /// The key.
+        /// The expired key.
         key: Bytes,
-        /// The revision of the expiry.
+        /// The revision at which the key expired.
         revision: Revision,
     },
-    /// No key has changed, but the token may be newer. A quiet watch gets this about every 5 seconds.
+    /// No watched key changed, but the resume token may have advanced. An idle watch receives this event about every 5
+    /// seconds.
     Progress(WatchToken),
-    /// No replica has the changes behind the watch's place any more. All keys that exist follow, then [`Event::Synced`].
+    /// The watch missed changes that no replica retains any more. A listing of all existing keys follows, and then
+    /// [`Event::Synced`].
     HistoryLost,
-    /// All keys that exist have come. A key that no event has named since the start, or since the loss, is absent.
+    /// The listing of existing keys is complete. A key is absent if no event mentioned it since the watch started, or
+    /// since the last [`Event::HistoryLost`].
     Synced,
 }
 
@@ -152,38 +155,41 @@ impl From<watch::Event> for Event {
     }
 }
 
-/// A watch that has started, as a [`Stream`] of events. Dropping it ends the watch.
+/// A running watch, as a [`Stream`] of events. Dropping it cancels the watch.
 ///
-/// It resumes by itself at any node. After about 30 seconds without success it gives an error. If you read it again, it
-/// keeps trying, and no event is lost. Only `Invalid` and `Denied` end the stream.
+/// The watch resumes automatically on any node. If it can't resume for about 30 seconds, the stream yields an error.
+/// Polling the stream again continues the retries, and no event is lost. Only `Invalid` and `Denied` errors terminate
+/// the stream.
 ///
-/// A watch moves to another node after a failure, or after 15 s of silence. Up to 128 watches share a connection. A
-/// watch that has ended counts towards the node's limit for 5 s more.
+/// The watch fails over to another node after an error, or after 15 s without a response. Up to 128 watches share one
+/// connection. A finished watch counts towards the node's limit for another 5 s.
 ///
-/// A watch that is not read delays nothing else, and holds at most one response and 256 KiB from the network. If it falls
-/// behind the cluster's history, it gets [`Event::HistoryLost`].
+/// A watch that isn't being read doesn't block anything else, and buffers at most one response plus 256 KiB of network
+/// data. If it falls behind the history that the cluster retains, it receives [`Event::HistoryLost`].
 ///
-/// Changes of other keys seldom cause that. A node that has just started has only the changes since its last
+/// Changes to unwatched keys rarely cause history loss. A node that just started only has the changes since its last
 /// checkpoint.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
-    /// Keeps the client's map fresh.
+    /// Held so that the client's shard map keeps being refreshed while the watch runs.
     _backend: Backend,
     feed: Feed,
-    /// Behind all events that were given out.
+    /// The resume token just after the last event yielded to the caller.
     position: watch::WatchToken,
-    /// The rest of the last news, and the token behind it.
+    /// Events of the current batch that haven't been yielded yet. `batch_end_token` is the resume token after the last
+    /// of them.
     events: VecDeque<watch::Event>,
     batch_end_token: Option<watch::WatchToken>,
 }
 
 impl Watching {
-    /// The next event; `None` after an error that ended the watch. No event is lost if the future is dropped.
+    /// Waits for the next event. Returns `None` once a fatal error has terminated the watch. This is cancel safe: no
+    /// event is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Event>> {
         StreamExt::next(self).await
     }
 
-    /// The token for all events that were given out so far.
+    /// Returns a token for resuming the watch after all events yielded so far.
     #[must_use]
     pub fn token(&self) -> WatchToken {
         WatchToken::of(&self.position)
@@ -217,7 +223,7 @@ impl Stream for Watching {
                 News::Events(_) => Some(Event::Progress(WatchToken::of(&behind))),
                 News::HistoryLost => Some(Event::HistoryLost),
                 News::Synced => Some(Event::Synced),
-                // The feed has resumed.
+                // The feed resumed, which isn't reported to the caller.
                 News::Started => None,
             };
             self.position = behind;

@@ -1,4 +1,4 @@
-//! Puts and deletes, and the wait for the fate of an async one.
+//! Put and delete requests, and waiting for the outcome of an async write.
 
 use std::{marker::PhantomData, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// A write of one key. `What` is [`Putting`] or [`Deleting`]: see [`Put`] and [`Delete`].
+/// A request to write one key. `What` is either [`Putting`] or [`Deleting`]; see the aliases [`Put`] and [`Delete`].
 #[derive(Debug)]
 #[must_use = "nothing is written until it is awaited"]
 pub struct Change<What> {
@@ -36,10 +36,10 @@ pub enum Putting {}
 #[derive(Debug)]
 pub enum Deleting {}
 
-/// A put of one key; made by [`Client::put`](crate::Client::put).
+/// A request to put one key, created by [`Client::put`](crate::Client::put).
 pub type Put = Change<Putting>;
 
-/// A delete of one key; made by [`Client::delete`](crate::Client::delete).
+/// A request to delete one key, created by [`Client::delete`](crate::Client::delete).
 pub type Delete = Change<Deleting>;
 
 impl<What> Change<What> {
@@ -50,23 +50,23 @@ impl<What> Change<What> {
         Self { backend, write, deadline: None, what: PhantomData }
     }
 
-    /// Writes only if the key is at this revision; 0 stands for an absent key. Otherwise the call fails with
-    /// `Conflict`.
+    /// Makes the write conditional on the key being at `revision`, where 0 means that the key is absent. If the
+    /// condition doesn't hold, the call fails with `Conflict`.
     pub fn if_revision(self, revision: Revision) -> Self {
         self.with(|write| write.condition = Condition::RevisionIs(revision))
     }
 
-    /// Asks for the key's previous entry, which is returned in [`Receipt::previous`].
+    /// Requests the key's previous entry, which is returned in [`Receipt::previous`].
     pub fn return_previous(self) -> Self {
         self.with(|write| write.return_previous = true)
     }
 
-    /// Sets when the write is acknowledged.
+    /// Sets the durability mode, which determines when the write is acknowledged.
     pub fn durability(self, durability: Durability) -> Self {
         self.with(|write| write.durability = Some(durability))
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this write.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -85,17 +85,18 @@ impl Put {
         Self::of(backend, key, Value::new(value).map(Action::Put).map_err(Error::from))
     }
 
-    /// Writes only if the key is absent. Otherwise the call fails with `Conflict`.
+    /// Makes the put conditional on the key being absent. If the key exists, the call fails with `Conflict`.
     pub fn if_absent(self) -> Self {
         self.with(|write| write.condition = Condition::Absent)
     }
 
-    /// Lets the key expire after this time: 1 millisecond to 100 years, rounded up to milliseconds. The key is never gone
-    /// early, and is gone within 2 seconds of its time while its shard has a leader. A later put without a time to live makes
-    /// it permanent again, unless it has [`keep_ttl`](Self::keep_ttl).
+    /// Sets the key's time to live, from 1 millisecond to 100 years, rounded up to whole milliseconds. The key never
+    /// expires early, and is removed within 2 seconds of its expiry time as long as its shard has a leader. A later put
+    /// without a time to live removes the expiry, unless it uses [`keep_ttl`](Self::keep_ttl).
     ///
-    /// The time keeps running through restarts and elections, as long as one replica that knows it is reachable. It
-    /// stands still while all replicas are down. If all replicas crash, the key can expire up to a minute later still.
+    /// The countdown continues across restarts and elections, as long as one replica that knows the elapsed time is
+    /// reachable. It pauses while all replicas are down. If all replicas crash, the key can expire up to one additional
+    /// minute late.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.write = self.write.and_then(|write| {
             let value = write.action.value().cloned().unwrap_or_default();
@@ -104,9 +105,11 @@ impl Put {
         self
     }
 
-    /// Keeps the key's deadline. A key that has none lives for ever, and so does one that is absent or has just expired:
-    /// [`if_revision`](Self::if_revision) rules that out. Of this and [`ttl`](Self::ttl), the last one counts. The cluster must
-    /// have level 3; otherwise the put fails and writes nothing.
+    /// Preserves the key's current expiry time. If the key has none, is absent or just expired, the new value never
+    /// expires. Use [`if_revision`](Self::if_revision) to rule out writing an absent or expired key.
+    ///
+    /// If both this method and [`ttl`](Self::ttl) are called, the last call wins. Requires cluster feature level 3;
+    /// otherwise the put fails without writing anything.
     pub fn keep_ttl(self) -> Self {
         self.with(|write| write.action = Action::PutKeepingTtl(write.action.value().cloned().unwrap_or_default()))
     }
@@ -134,7 +137,8 @@ impl<What> IntoFuture for Change<What> {
     }
 }
 
-/// A wait for the fate of an async write; made by [`Client::wait_durable`](crate::Client::wait_durable).
+/// A request that waits until an async write is known to be durable or lost, created by
+/// [`Client::wait_durable`](crate::Client::wait_durable).
 #[derive(Debug)]
 #[must_use = "nothing is asked until it is awaited"]
 pub struct WaitDurable {
@@ -148,7 +152,7 @@ impl WaitDurable {
         Self { backend, token, deadline: None }
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for learning the write's outcome.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -176,7 +180,8 @@ fn operation_of(mut write: Write, default: Option<Durability>) -> Result<Operati
         return Err(Error::not_applied(ErrorKind::Invalid, message));
     }
 
-    // Its result is known only after the commit, so such a write is sync whatever the client's default.
+    // A condition's result and the previous entry are only known after the commit, so these writes are sync regardless
+    // of the client's default.
     let default = if has_result { default.and(Some(Durability::Sync)) } else { default };
     write.durability = write.durability.or(default);
     Ok(Operation::Write(write))

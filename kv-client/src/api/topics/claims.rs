@@ -1,6 +1,8 @@
-//! Claims: each waits until its group can claim something, claims offsets, and reads their messages.
+//! Claiming messages for a consumer group. A claim waits until the group has messages available, claims their offsets,
+//! and then reads the messages.
 //!
-//! Invariant: a message that is claimed and never reaches the application is given back, so it loses no attempt.
+//! Invariant: a claimed message that never reaches the application is released, so it doesn't use up a delivery
+//! attempt.
 
 use std::{
     collections::VecDeque,
@@ -35,19 +37,21 @@ use super::{
 };
 use crate::model::error::{Outcome, Result};
 
-/// A shard may answer many claims with "nothing yet", while it steps over what is gone. After this many, a call that is
-/// out of time returns empty.
+/// Number of empty claim responses after which a call that is out of time returns an empty batch. A shard can send many
+/// empty responses while it skips over deleted messages.
 const EMPTY_CLAIMS_MAX: u64 = 256;
 
-/// After this many such answers in a row, a consumer pauses before each claim. A damaged record can cause them for ever.
+/// Number of consecutive empty claim responses after which a consumer backs off before each claim. A corrupt record can
+/// cause empty responses indefinitely.
 const CLAIMS_WITHOUT_BACKOFF_MAX: u64 = 16_384;
 const CLAIM_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The deliveries of one claim that the application has not got yet. If this is dropped, they are released.
+/// The deliveries from one claim that haven't been handed to the application yet. Dropping the batch releases them.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) deliveries: VecDeque<Delivery>,
-    /// Their visibility time has begun after this moment.
+    /// A lower bound on when the deliveries' visibility timeout started: the time just before the claim or latest
+    /// extension was sent.
     pub(super) since: Instant,
     runtime: Option<runtime::Handle>,
 }
@@ -61,7 +65,7 @@ impl Batch {
         std::mem::take(&mut self.deliveries).into()
     }
 
-    /// Gives the deliveries a verdict, and forgets those for which it is too late.
+    /// Applies `verdict` to all deliveries in the batch, and removes the deliveries that this consumer no longer holds.
     pub(super) async fn settle(&mut self, verdict: Verdict) -> Result<()> {
         let Some(first) = self.deliveries.front() else { return Ok(()) };
         let ids: Vec<_> = self.deliveries.iter().map(Delivery::id).collect();
@@ -77,8 +81,8 @@ impl Drop for Batch {
         let group = first.group.clone();
         let ids: Vec<_> = self.deliveries.iter().map(Delivery::id).collect();
 
-        // A blocking client drops its consumers outside of any runtime. If the release fails, the messages come again
-        // after their visibility time.
+        // A blocking client drops its consumers outside any runtime, so fall back to the saved handle. If the release
+        // fails, the messages are redelivered after their visibility timeout.
         if let Some(runtime) = runtime::Handle::try_current().ok().or(self.runtime.take()) {
             let release = async move { group.settle(ids, Verdict::Release).await.map(drop) };
             first.group.topic.client().backend.releases().spawn(&runtime, release);
@@ -86,9 +90,10 @@ impl Drop for Batch {
     }
 }
 
-/// The claims of one consumer in all partitions; made by [`Consume::claims`].
+/// A handle for claiming messages from all partitions of a topic as one consumer, created by [`Consume::claims`].
 ///
-/// It holds no message. Each claim hands all its deliveries to the caller, who settles them or [keeps](Delivery::keep) them.
+/// The handle doesn't buffer messages. Each claim returns all its deliveries to the caller, who must settle or
+/// [keep](Delivery::keep) them.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -104,11 +109,13 @@ impl Drop for Batch {
 pub struct Claims {
     claimer: Arc<Claimer>,
     pub(super) scheduler: PartitionScheduler,
-    /// The size of the last claim. A leader wakes as many waiting consumers as it needs for its messages.
+    /// Number of messages requested by the last claim. Waits report this to the partition's leader, which only wakes as
+    /// many consumers as it needs for the available messages.
     count: usize,
-    /// The partition of the claim under way. It stays here if the caller drops that claim.
+    /// The partition of the in-flight claim. If the caller cancels that claim, this stays set so that the next claim
+    /// can requeue the partition.
     claiming: Option<usize>,
-    /// The claims in a row that have got nothing, although their partition had more.
+    /// Number of consecutive claims that returned no messages even though the partition reported having more.
     consecutive_empty_claims: u64,
 }
 
@@ -122,26 +129,27 @@ impl BatchReader for Claims {
 }
 
 impl Claims {
-    /// Claims up to `count` messages of one partition, 1 to 128. The result is empty if none comes within `wait`. If
-    /// the future is dropped, the messages that it has claimed are given back.
+    /// Claims up to `count` messages (1 to 128) from one partition. Returns an empty batch if no message becomes
+    /// available within `wait`. If the future is dropped, any messages that it claimed are released.
     ///
     /// # Errors
-    /// As [`Consume::claim`]. After an error that [may pass](crate::Error::may_pass), claim again.
+    /// Same as [`Consume::claim`]. After a [transient](crate::Error::may_pass) error, call this method again.
     pub async fn claim(&mut self, count: usize, wait: Duration) -> Result<Vec<Delivery>> {
         check_count(count)?;
         let end = self.claimer.group.topic.client().backend.call_deadline(Some(wait));
 
-        // Without time for the leaders to report new messages, it has to look for them.
+        // There is no time to wait for the leaders to report new messages, so poll the partitions.
         if wait < Duration::from_millis(1) {
             self.poll_partitions().await?;
         }
         self.claim_unless(count, until(end)).await
     }
 
-    /// The same, but it waits until `stop` completes. A claim that is under way then still reaches the caller.
+    /// Claims up to `count` messages like [`Self::claim`], but waits until `stop` completes instead of for a fixed
+    /// time. If a claim is in flight when `stop` completes, its messages are still returned.
     ///
     /// # Errors
-    /// As [`Self::claim`].
+    /// Same as [`Self::claim`].
     pub async fn claim_unless(&mut self, count: usize, stop: impl Future<Output = ()>) -> Result<Vec<Delivery>> {
         check_count(count)?;
         if let Some(number) = self.claiming.take() {
@@ -177,7 +185,8 @@ impl Claims {
         }
     }
 
-    /// Adds the group to all partitions at once, so that a queue keeps their messages for it.
+    /// Creates the claim handle and registers the consumer group in all partitions up front, so that a queue retains
+    /// every partition's messages for the group.
     pub(super) async fn join(consume: Consume) -> Result<Self> {
         let Consume { group, visibility, batch, bytes_max } = consume;
         check_count(batch)?;
@@ -201,7 +210,8 @@ impl Claims {
         Ok(claims)
     }
 
-    /// Reads which partitions have messages for the group, and begins the turns anew.
+    /// Checks which partitions have messages for the group, and resets the scheduler with the partitions in random
+    /// order.
     async fn poll_partitions(&mut self) -> Result<()> {
         let mut numbers: Vec<_> = (0..self.claimer.layout.partitions.len()).collect();
         fastrand::shuffle(&mut numbers);
@@ -215,7 +225,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims up to so many messages in a partition that [`Self::scheduler`] has given out.
+    /// Claims up to `count` messages from partition `number`, which must have been taken from [`Self::scheduler`].
     pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
         self.count = count;
         self.claiming = Some(number);
@@ -223,13 +233,15 @@ impl Claims {
             sleep(CLAIM_BACKOFF).await;
         }
 
-        // In a task, which drops the batch if the caller is gone by its end.
+        // Run the claim in a task. If the caller cancels, the task finishes and drops the batch, which releases the
+        // messages.
         let releases = self.claimer.group.topic.client().backend.releases();
         let claimed = releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
         let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
         self.consecutive_empty_claims = if is_futile { self.consecutive_empty_claims + 1 } else { 0 };
 
-        // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
+        // A failed partition also goes back to waiting, so that a shard without a leader doesn't block the other
+        // partitions.
         self.claiming = None;
         self.return_partition(number, matches!(claimed, Ok((_, true))));
         Ok(claimed?.0)
@@ -259,7 +271,7 @@ fn check_count(count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits until this moment. Unlike a timer, it is ready at once if the moment has passed.
+/// Sleeps until `end`. Unlike a timer, the future is ready on its first poll if `end` has already passed.
 pub(super) async fn until(end: Instant) {
     if Instant::now() < end {
         sleep_until(end).await;
@@ -272,15 +284,16 @@ struct Claimer {
     layout: Arc<Layout>,
     visibility: Ttl,
     bytes_max: usize,
-    /// The bytes that it expects of a message; 0 until it has seen one.
+    /// Estimated size of a message in bytes, used to decide how many messages to read concurrently. It is 0 until a
+    /// size is known.
     expected_message_bytes: AtomicUsize,
 }
 
-/// The offsets of a claim, as far as their messages are read.
+/// The progress of fetching the messages for a claim's offsets.
 struct ClaimRead {
     batch: Batch,
     bytes: usize,
-    /// The deliveries whose messages are gone.
+    /// Claimed deliveries whose messages no longer exist.
     gone: Vec<DeliveryId>,
     unread: VecDeque<(DeliveryId, u32)>,
 }
@@ -290,7 +303,8 @@ impl Claimer {
         TopicAction::Claim { group: self.name.clone(), count: count as u32, visibility: self.visibility }
     }
 
-    /// Adds the group to a partition that lacks it. Returns whether a claim may get something.
+    /// Registers the consumer group in partition `number` if it isn't registered yet. Returns whether the partition may
+    /// have messages to claim.
     async fn join(&self, number: usize) -> Result<bool> {
         let topic = &self.group.topic;
         let partition = &self.layout.partitions[number];
@@ -307,13 +321,15 @@ impl Claimer {
             return Ok(true);
         }
 
-        // Retries may be due behind others whose messages are gone. And the head may not name all messages.
+        // Due retries may be queued behind retries whose messages were deleted. Also, the head record may not list all
+        // stored messages.
         let extra = topic.extra(partition, self.layout.id).await?;
         let has_returns = extra.group(&self.name).is_some_and(|group| group.returns.count() > 0);
         Ok(has_returns || (extra.parked.count > 0 && group.next < head.next))
     }
 
-    /// The deliveries, and whether the partition has more.
+    /// Claims up to `count` messages from partition `number` and fetches them. Returns the deliveries and whether the
+    /// partition has more messages.
     async fn claim(self: Arc<Self>, number: usize, count: usize) -> Result<(Batch, bool)> {
         let batch = Batch::empty();
         let partition = &self.layout.partitions[number];
@@ -340,8 +356,8 @@ impl Claimer {
         }
     }
 
-    /// Reads the messages of a claim until its bound of bytes is reached. Each round asks for as many as should fit, so
-    /// that little is read in vain.
+    /// Fetches the claimed messages until the batch reaches its size limit. Each round only requests as many messages
+    /// as are expected to fit, to avoid wasted reads.
     async fn read(&self, number: usize, claimed: &Claimed, reading: &mut ClaimRead) -> Result<()> {
         let partition = &self.layout.partitions[number];
         let visibility = Duration::from_millis(self.visibility.millis());
@@ -370,7 +386,7 @@ impl Claimer {
                         let delivery = Delivery::new(message, attempts, id, group, visibility, reading.batch.since);
                         reading.batch.deliveries.push_back(delivery);
                     }
-                    // The topic was created anew, or restored, since the claim.
+                    // The topic was recreated or restored after the claim.
                     Some(_) => {}
                     None => reading.gone.push(id),
                 }

@@ -1,7 +1,8 @@
-//! Bounds the calls that repeat a command until a partition has nothing left to delete.
+//! Bounds the number of commands sent by calls that loop until a partition has nothing left to delete.
 //!
-//! The shard goes by the partition's records, and a forged record can name 2^62 messages or retries. So a long call
-//! counts the keys that really exist, and ends when it has sent far more commands than these can need.
+//! The shard relies on the partition's records, and a forged record can list 2^62 messages or retries. So a
+//! long-running call counts the keys that actually exist, and fails once it has sent far more commands than those keys
+//! could require.
 
 use futures_util::{TryStreamExt, future::ready};
 use kv_core::topic::Partition;
@@ -9,12 +10,14 @@ use kv_core::topic::Partition;
 use super::{BATCH_MAX, Topic, invalid};
 use crate::model::error::{Outcome, Result};
 
-/// A call counts the keys after this many commands. It may always send as many again.
+/// Number of commands that a call sends to a partition before it counts the partition's keys. Twice this number is
+/// always allowed, however few keys exist.
 const UNCHECKED_COMMANDS: u64 = 256;
-/// A command handles a whole batch of keys. The margin is for calls that pass a key several times.
+/// A call may send one additional command for every this many keys in the partition. A command handles a whole batch of
+/// keys, so this leaves a margin for calls that visit a key several times.
 const KEYS_PER_COMMAND: u64 = BATCH_MAX as u64 / 8;
 
-/// The commands that one call has sent to one partition.
+/// Counts the commands that one call sends to one partition, to stop runaway loops caused by corrupt records.
 #[derive(Default)]
 pub(super) struct CommandLimiter {
     commands: u64,
@@ -22,7 +25,7 @@ pub(super) struct CommandLimiter {
 }
 
 impl CommandLimiter {
-    /// Counts a command, and fails if the call has to end.
+    /// Records one more command, and fails if the call has sent more commands than the partition's key count justifies.
     pub(super) async fn count(&mut self, topic: &Topic, partition: &Partition) -> Result<()> {
         self.commands += 1;
         if self.commands == UNCHECKED_COMMANDS {

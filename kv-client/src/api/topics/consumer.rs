@@ -1,6 +1,7 @@
-//! Consumers, which hand the messages of their [claims](super::claims) to the application.
+//! Consumers, which deliver [claimed](super::claims) messages to the application.
 //!
-//! Nothing is claimed before the application asks for it, so a busy consumer hides no message from an idle one.
+//! Messages are only claimed when the application requests them, so a busy consumer doesn't withhold messages from an
+//! idle one.
 
 use std::{
     fmt,
@@ -19,11 +20,12 @@ use super::{
 };
 use crate::{api::operations::Call, model::error::Result};
 
-/// The time for which a delivery hides its message from other consumers, unless [`Consume::visibility`] sets another.
+/// The default visibility timeout: how long a delivered message is hidden from other consumers. Override it with
+/// [`Consume::visibility`].
 pub const VISIBILITY_DEFAULT: Duration = Duration::from_secs(30);
 const BYTES_DEFAULT: usize = 16 * 1024 * 1024;
 
-/// The start of a consumer; made by [`Topic::consume`].
+/// A builder for a consumer, created by [`Topic::consume`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing is consumed until it is awaited"]
 pub struct Consume {
@@ -34,37 +36,39 @@ pub struct Consume {
 }
 
 impl Topic {
-    /// Joins a group, whose consumers share the messages. A new group begins at the oldest stored message.
+    /// Joins a consumer group, whose consumers share the topic's messages. A new group starts at the oldest stored
+    /// message.
     ///
     /// # Errors
-    /// `NotFound` without the topic; `Invalid` if it has 32 other groups.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if it already has 32 other groups.
     pub fn consume(&self, group: impl AsRef<str>) -> Consume {
         Consume { group: self.group(group), visibility: VISIBILITY_DEFAULT, batch: 1, bytes_max: BYTES_DEFAULT }
     }
 }
 
 impl Consume {
-    /// Sets the time after which a message that is not acknowledged goes to another consumer.
+    /// Sets the visibility timeout, after which an unacknowledged message is redelivered to another consumer.
     pub fn visibility(self, visibility: Duration) -> Self {
         Self { visibility, ..self }
     }
 
-    /// Claims up to so many messages at once, 1 to 128. The visibility time of them all runs from the claim, and a
-    /// [`Consumer`] extends it for those that it has not handed out yet.
+    /// Sets the maximum number of messages per claim, from 1 to 128. The visibility timeout of the whole batch starts
+    /// at the claim. A [`Consumer`] extends it for messages that it hasn't yielded yet.
     pub fn batch(self, batch: usize) -> Self {
         Self { batch, ..self }
     }
 
-    /// Ends a batch before it has more bytes than this, 16 MiB by default. It has at least one message.
+    /// Sets the maximum size of a batch in bytes (16 MiB by default). The first message is always included, even if it
+    /// exceeds the limit.
     pub fn max_bytes(self, bytes_max: usize) -> Self {
         Self { bytes_max, ..self }
     }
 
-    /// Claims one batch without a [`Consumer`]. It is empty if no message comes within `wait`. If the future is dropped, the
-    /// messages that it has claimed are given back.
+    /// Claims a single batch without creating a [`Consumer`]. Returns an empty batch if no message becomes available
+    /// within `wait`. If the future is dropped, any messages that it claimed are released.
     ///
     /// # Errors
-    /// As [`Topic::consume`]. Messages of a failed claim come again after their visibility time.
+    /// Same as [`Topic::consume`]. The messages of a failed claim are redelivered after their visibility timeout.
     pub async fn claim(self, wait: Duration) -> Result<Vec<Delivery>> {
         let end = self.group.topic.client().backend.call_deadline(Some(wait));
         let count = self.batch;
@@ -72,10 +76,11 @@ impl Consume {
         claims.claim_unless(count, until(end)).await
     }
 
-    /// Joins the group for claims of any size. That suits a consumer whose room for messages changes.
+    /// Joins the group and returns a handle that takes the batch size per claim. This suits a consumer whose capacity
+    /// varies over time.
     ///
     /// # Errors
-    /// As [`Topic::consume`].
+    /// Same as [`Topic::consume`].
     pub async fn claims(self) -> Result<Claims> {
         Claims::join(self).await
     }
@@ -94,39 +99,43 @@ impl IntoFuture for Consume {
     }
 }
 
-/// The deliveries to one consumer, as a [`Stream`]; made by [`Topic::consume`].
+/// A [`Stream`] of the messages delivered to one consumer, created by [`Topic::consume`].
 ///
-/// It goes on after an error that [may pass](crate::Error::may_pass), such as a long outage. It ends after any other, as
-/// when the topic is deleted. If it is dropped, it gives back the messages that it has claimed and not handed out.
+/// The stream continues after a [transient](crate::Error::may_pass) error, such as a long outage. It terminates after
+/// any other error, for example if the topic is deleted. Dropping it releases the messages that were claimed but not
+/// yet yielded.
 #[must_use = "nothing is consumed until the stream is read"]
 pub struct Consumer {
     batches: BoxStream<'static, Result<Batch>>,
     visibility: Duration,
     unread: Batch,
-    /// It has the unread deliveries while their time is being extended.
+    /// The in-flight extension of the unread deliveries' visibility timeout. It owns those deliveries until it
+    /// completes.
     extension: Option<BoxFuture<'static, ExtensionResult>>,
 }
 
-/// A batch after an extension, and the moment at which that has succeeded.
+/// The result of extending a batch's visibility timeout: the batch, and the time at which the extension succeeded or
+/// its error.
 type ExtensionResult = (Batch, Result<Instant>);
 
 impl Consumer {
-    /// Waits for the next delivery, which has at least about half of its visibility time left. None is lost if the
-    /// future is dropped.
+    /// Waits for the next delivery, which has roughly half or more of its visibility timeout left. This is cancel safe:
+    /// no delivery is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Delivery>> {
         StreamExt::next(self).await
     }
 
-    /// The same for all that one claim has brought. They are of one partition, and [`Group::settle`] takes them at once.
+    /// Waits for the next delivery and returns it with all remaining deliveries from the same claim. They belong to one
+    /// partition, so [`Group::settle`] can settle them in one request.
     pub async fn next_batch(&mut self) -> Option<Result<Vec<Delivery>>> {
         Some(self.next().await?.map(|first| [first].into_iter().chain(self.unread.take_all()).collect()))
     }
 
-    /// Gives back the messages that it has not handed out, and waits for that. A drop does the same in a task, for
-    /// which [`Client::close`](crate::Client::close) waits.
+    /// Releases the messages that were claimed but not yet yielded, and waits for the release to complete. Dropping the
+    /// consumer releases them in a background task instead, which [`Client::close`](crate::Client::close) waits for.
     ///
     /// # Errors
-    /// As a put. The messages then come again after their visibility time.
+    /// Fails with the same errors as a put. The messages are then redelivered after their visibility timeout.
     pub async fn close(mut self) -> Result<()> {
         if let Some(extension) = self.extension.take() {
             self.unread = extension.await.0;
@@ -136,14 +145,15 @@ impl Consumer {
         Ok(())
     }
 
-    /// Begins to extend the unread deliveries. The group may have given some of them to other consumers by now.
+    /// Starts extending the visibility timeout of the unread deliveries. Some of them may already have been redelivered
+    /// to other consumers.
     fn extend_unread(&mut self) {
         let Some(first) = self.unread.deliveries.front() else { return };
         let releases = first.group.topic.client().backend.releases().clone();
         let mut batch = std::mem::replace(&mut self.unread, Batch::empty());
         let verdict = Verdict::Extend(self.visibility);
 
-        // In a task, as a claim is.
+        // Run the extension in a task, like a claim, so that the batch is released if the caller cancels.
         let task = releases.shield(async move {
             let sent = Instant::now();
             let extended = batch.settle(verdict).await.inspect(|()| batch.since = sent);
@@ -157,7 +167,8 @@ impl Stream for Consumer {
     type Item = Result<Delivery>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // A visibility time may be shorter than a call takes. So an extension that has just ended always counts.
+        // The visibility timeout may be shorter than a request takes, so a batch that was just extended always counts
+        // as fresh.
         let mut is_extended = false;
         loop {
             if let Some(extension) = &mut self.extension {
@@ -166,7 +177,8 @@ impl Stream for Consumer {
                 self.unread = batch;
                 is_extended = extended.as_ref().is_ok_and(|ended| ended.elapsed() < RETRY_DELAY);
                 if let Err(error) = extended {
-                    // After an error that can't pass, the next claim meets it too, and ends the stream.
+                    // After a permanent error, drop the deliveries. The next claim hits the same error and terminates
+                    // the stream.
                     self.unread.deliveries.retain(|_| error.may_pass());
                     return Poll::Ready(Some(Err(error)));
                 }

@@ -1,4 +1,4 @@
-//! The dead messages of a group: those that have used up their attempts.
+//! A consumer group's dead letters: messages that have exhausted their delivery attempts.
 
 use std::{
     fmt,
@@ -24,15 +24,16 @@ use super::{
 };
 use crate::model::error::{ErrorKind, Result};
 
-/// An action on some dead offsets of a group.
+/// Builds the topic action that retries or discards dead messages, given the group's name and their offsets.
 type DeadLetterAction = fn(Name, Vec<u64>) -> TopicAction;
 
 impl Group {
-    /// Its dead messages, by partition and offset, each with the [reason](Message::reason) of its last failure. They stay,
-    /// and count for the topic's limits, until they are retried or discarded.
+    /// Lists the group's dead messages in partition and offset order, each with the [reason](Message::reason) for its
+    /// last failure. Dead messages remain stored, and count towards the topic's limits, until they are retried or
+    /// discarded.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group.
+    /// Fails with `NotFound` if the topic or the group doesn't exist.
     pub async fn dead(&self) -> Result<DeadMessages> {
         let (layout, dead) = self.dead_offsets().await?;
         let mut places = Vec::new();
@@ -56,35 +57,36 @@ impl Group {
         ))
     }
 
-    /// Gives its dead messages new attempts, and returns their number. Those stay dead for which a partition has no room
-    /// among its 1,024 pending ones.
+    /// Requeues the group's dead messages with a fresh set of attempts, and returns how many were requeued. A group can
+    /// have at most 1,024 pending messages per partition, and messages that don't fit remain dead.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group.
+    /// Fails with `NotFound` if the topic or the group doesn't exist.
     pub async fn retry_dead(&self) -> Result<u64> {
         self.change_all_dead(TopicAction::RetryDead).await
     }
 
-    /// Settles its dead messages, and returns their number.
+    /// Discards the group's dead messages by marking them as settled, and returns how many were discarded.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group.
+    /// Fails with `NotFound` if the topic or the group doesn't exist.
     pub async fn discard_dead(&self) -> Result<u64> {
         self.change_all_dead(TopicAction::DiscardDead).await
     }
 
-    /// Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others of its partition are pending.
+    /// Requeues one dead message with a fresh set of attempts. Returns `false` if the message is not dead, or if the
+    /// group already has 1,024 pending messages in that partition.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group; `Invalid` without the partition.
+    /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the partition doesn't exist.
     pub async fn retry_message(&self, partition: u32, offset: u64) -> Result<bool> {
         self.change_one_dead(TopicAction::RetryDead, partition, offset).await
     }
 
-    /// Settles one dead message. Returns false if it is not dead.
+    /// Discards one dead message by marking it as settled. Returns `false` if the message is not dead.
     ///
     /// # Errors
-    /// As [`Self::retry_message`].
+    /// Same as [`Self::retry_message`].
     pub async fn discard_message(&self, partition: u32, offset: u64) -> Result<bool> {
         self.change_one_dead(TopicAction::DiscardDead, partition, offset).await
     }
@@ -113,7 +115,7 @@ impl Group {
         Ok(self.topic.run_and_sweep(partition, layout.id, action(name, vec![offset])).await? > 0)
     }
 
-    /// Those of each partition.
+    /// Returns the topic's layout and, for each partition, the offsets of the group's dead messages.
     async fn dead_offsets(&self) -> Result<(Arc<Layout>, Vec<Vec<u64>>)> {
         name_of(self.name())?;
         let layout = self.topic.read_layout(None).await?;
@@ -128,7 +130,8 @@ impl Group {
         Ok((layout, dead.into_iter().map(Option::unwrap_or_default).collect()))
     }
 
-    /// The dead offsets in one partition; `None` if that lacks the group.
+    /// Returns the offsets of the group's dead messages in one partition, or `None` if the group isn't registered
+    /// there.
     async fn dead_in(&self, partition: &Partition, topic_id: u64) -> Result<Option<Vec<u64>>> {
         let name = name_of(self.name())?;
         let head = self.topic.head(partition, topic_id).await?;
@@ -137,8 +140,8 @@ impl Group {
         }
         let mut group = self.topic.read_group(partition, &name).await?;
 
-        // If a consumer has crashed in a last attempt, only the group's next claim declares that message dead. A caller
-        // who may only read does without it.
+        // If a consumer crashed during a message's last attempt, the message is only marked dead by the group's next
+        // claim, so send an empty claim. A caller with read-only permission is denied and continues without it.
         if group.pending.iter().any(|pending| (1..=pending.attempts).contains(&head.limits.attempts_max)) {
             let claim = TopicAction::Claim { group: name.clone(), count: 0, visibility: Ttl::clamped(1) };
             ignore_error(ErrorKind::Denied, self.topic.run(partition, topic_id, claim).await)?;
@@ -155,12 +158,13 @@ impl Group {
     }
 }
 
-/// The dead messages of a group, as a [`Stream`]; made by [`Group::dead`]. An error takes the place of one message.
+/// A [`Stream`] of a group's dead messages, created by [`Group::dead`]. If a message can't be read, the stream yields
+/// an error in its place and continues.
 #[must_use = "nothing is read until the stream is"]
 pub struct DeadMessages(BoxStream<'static, Result<Message>>);
 
 impl DeadMessages {
-    /// The next message; `None` after the last.
+    /// Returns the next dead message, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Result<Message>> {
         self.0.next().await
     }

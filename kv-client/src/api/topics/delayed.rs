@@ -1,4 +1,4 @@
-//! Lists the messages that wait for their delay.
+//! Listing of delayed messages that are not due yet.
 
 use std::{
     fmt,
@@ -22,17 +22,17 @@ use crate::model::{
     types::{Consistency, KeyEntry},
 };
 
-/// A message that is not due yet, and so has no offset.
+/// A delayed message that is not due yet, and therefore has no offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DelayedMessage {
-    /// Its partition, from 0.
+    /// The message's zero-based partition number.
     pub partition: u32,
-    /// The key that chose its partition.
+    /// The key that determined the message's partition, if it has one.
     pub key: Option<Bytes>,
-    /// Its content.
+    /// The message payload.
     pub value: Bytes,
-    /// The rest of its delay, rounded down.
+    /// The time remaining until the message is due, rounded down.
     pub due_in: Duration,
 }
 
@@ -46,10 +46,10 @@ impl DelayedMessage {
 }
 
 impl Topic {
-    /// Its delayed messages, by partition, in the order in which they were published.
+    /// Lists the topic's delayed messages, ordered by partition and then by publish order.
     ///
     /// # Errors
-    /// `NotFound` without the topic.
+    /// Fails with `NotFound` if the topic doesn't exist.
     pub async fn delayed(&self) -> Result<DelayedMessages> {
         let layout = self.read_layout(None).await?;
         let topic_id = layout.id;
@@ -64,14 +64,14 @@ impl Topic {
     }
 }
 
-/// The delayed messages of a topic, as a [`Stream`]; made by [`Topic::delayed`].
+/// A [`Stream`] of a topic's delayed messages, created by [`Topic::delayed`].
 ///
-/// An error takes the place of the rest of one partition.
+/// After an error, the stream skips the rest of that partition and continues with the next one.
 #[must_use = "nothing is read until the stream is"]
 pub struct DelayedMessages(BoxStream<'static, Result<DelayedMessage>>);
 
 impl DelayedMessages {
-    /// The next message; `None` after the last.
+    /// Returns the next delayed message, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Result<DelayedMessage>> {
         self.0.next().await
     }

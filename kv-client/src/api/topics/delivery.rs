@@ -1,4 +1,4 @@
-//! A message that a consumer has, and the ways to end that delivery.
+//! A message delivered to a consumer, and the ways to acknowledge, fail, release or extend the delivery.
 
 use std::{
     fmt,
@@ -18,13 +18,13 @@ use crate::model::{
     poison::lock,
 };
 
-/// A [`Message`] that a consumer has for its visibility time. Unless it is acknowledged, it is delivered again.
+/// A [`Message`] leased to a consumer for its visibility timeout. The message is redelivered unless it is acknowledged.
 ///
-/// Its calls fail with `Conflict` once it is settled, or has gone to another consumer.
+/// Calls on a delivery fail with `Conflict` once it is settled or the message is redelivered to another consumer.
 #[derive(Clone, Debug)]
 #[must_use = "a message that is not acknowledged is delivered again"]
 pub struct Delivery {
-    /// The number of the message's deliveries to this group, from 1.
+    /// Number of times the message was delivered to this group, including this delivery.
     pub attempts: u32,
     message: Message,
     id: DeliveryId,
@@ -32,13 +32,13 @@ pub struct Delivery {
     lease: Arc<Lease>,
 }
 
-/// The consumer's hold on a message, which the clones of a delivery share.
+/// A consumer's lease on a message, shared by all clones of a delivery.
 #[derive(Debug)]
 struct Lease {
     visibility: Duration,
-    /// The visibility time has begun after this moment.
+    /// A lower bound on when the visibility timeout started: the time just before the claim or latest renewal was sent.
     since: Mutex<Instant>,
-    /// Whether the application has begun to end the delivery. A worker must not take that for its loss.
+    /// Whether the application has started to settle the delivery. A worker must not mistake that for losing the lease.
     is_settling: AtomicBool,
 }
 
@@ -51,7 +51,7 @@ impl Deref for Delivery {
 }
 
 impl Delivery {
-    /// A delivery whose claim was sent at `since`.
+    /// Creates a delivery for a message whose claim was sent at `since`.
     pub(super) fn new(
         message: Message,
         attempts: u32,
@@ -64,73 +64,79 @@ impl Delivery {
         Self { attempts, message, id, group, lease }
     }
 
-    /// The same as the field `attempts`.
+    /// Returns how many times the message was delivered to this group, including this delivery. Equivalent to the
+    /// `attempts` field.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// Its name, for [`Group::settle`].
+    /// Returns the delivery's id, which can be passed to [`Group::settle`].
     #[must_use]
     pub fn id(&self) -> DeliveryId {
         self.id
     }
 
-    /// Settles the message for this group. [`Transaction::ack`](crate::Transaction::ack) writes a result with it.
+    /// Acknowledges the message, settling it for this group. To write a result atomically with the acknowledgement, use
+    /// [`Transaction::ack`](crate::Transaction::ack).
     ///
-    /// An acknowledgement after the visibility time still counts, unless another claim has taken the message.
+    /// An acknowledgement after the visibility timeout still succeeds, unless the message was claimed again in the
+    /// meantime.
     ///
     /// # Errors
-    /// `Conflict` if it comes too late; otherwise as a put.
+    /// Fails with `Conflict` if the acknowledgement is too late. Other errors are the same as for a put.
     pub async fn ack(&self) -> Result<()> {
         self.end(Disposition::of(Verdict::Done)?).await
     }
 
-    /// Reports a failed attempt, with its reason or as a [`Nack`]. The message comes again after the topic's backoff.
-    /// After its last attempt it is dead, and [`Group::dead`] shows the reason.
+    /// Reports that processing failed, given a reason or a [`Nack`]. The message is redelivered after the topic's
+    /// backoff. If this was its last attempt, the message becomes dead, and [`Group::dead`] reports the reason.
     ///
-    /// Among a group's retries, the one that has been due longest comes first. Due retries and new messages take turns.
-    /// A message that waits for a retry stays stored for subscribers and other groups, including new ones. A topic that
-    /// drops its oldest messages drops this one in its turn.
+    /// A group's retries are delivered in the order they became due, alternating with new messages. A message that is
+    /// waiting for a retry remains available to subscribers and other groups, including new ones. A topic that drops
+    /// its oldest messages drops it in the usual order.
     ///
     /// # Errors
-    /// As [`Self::ack`].
+    /// Same as [`Self::ack`].
     pub async fn fail(&self, nack: impl Into<Nack>) -> Result<()> {
         let nack = nack.into();
         self.end(self.group.disposition_for(&nack).await?).await
     }
 
-    /// Gives the message back, for another attempt after this pause. After the last attempt it is dead at once.
+    /// Returns the message to the group for redelivery after `pause`. If this was its last attempt, the message becomes
+    /// dead immediately.
     ///
     /// # Errors
-    /// As [`Self::ack`].
+    /// Same as [`Self::ack`].
     pub async fn retry_after(&self, pause: Duration) -> Result<()> {
         self.end(Disposition::of(Verdict::RetryAfter(pause))?).await
     }
 
-    /// Gives the message back untried, as before a stop. It is due at once, and this delivery counts as no attempt.
+    /// Returns the message to the group unprocessed, for example before shutting down. It is available again
+    /// immediately, and this delivery doesn't count as an attempt.
     ///
-    /// The message comes before retries and new messages.
+    /// A released message is delivered before retries and new messages.
     ///
     /// # Errors
-    /// As [`Self::ack`].
+    /// Same as [`Self::ack`].
     pub async fn release(&self) -> Result<()> {
         self.end(Disposition::of(Verdict::Release)?).await
     }
 
-    /// Keeps the message for this time from now.
+    /// Resets the delivery's visibility timeout so that it expires `time` from now.
     ///
     /// # Errors
-    /// As [`Self::ack`].
+    /// Same as [`Self::ack`].
     pub async fn extend(&self, time: Duration) -> Result<()> {
         self.group.settle_batch(&[self.id], &Disposition::of(Verdict::Extend(time))?).await
     }
 
-    /// Keeps the message for as long as this future is polled: it extends the visibility time after each third, and
-    /// outlasts outages. It ends at the first extension after the delivery is settled, or has gone to another consumer.
+    /// Keeps the lease on the message for as long as this future is polled. The visibility timeout is renewed whenever
+    /// a third of it has elapsed, and renewals are retried through outages. The future completes at the first renewal
+    /// after the delivery is settled or the message is redelivered to another consumer.
     ///
     /// # Errors
-    /// Only those that can't pass, such as `Denied`, or `NotFound` once the topic is deleted.
+    /// Only fails with permanent errors, such as `Denied`, or `NotFound` if the topic was deleted.
     pub async fn keep(&self) -> Result<()> {
         self.keep_and_report(&|error| tracing::warn!(%error, "a delivery could not be extended")).await
     }
@@ -144,7 +150,8 @@ impl Delivery {
         }
     }
 
-    /// Begins the visibility time anew, and tries until an outage is over. Returns false if it is too late.
+    /// Restarts the visibility timeout, retrying after transient errors and reporting each to `on_outage`. Returns
+    /// `false` if the delivery was already settled or lost.
     pub(super) async fn renew(&self, on_outage: &(impl Fn(&Error) + Sync)) -> Result<bool> {
         loop {
             let sent = Instant::now();
@@ -161,12 +168,13 @@ impl Delivery {
         }
     }
 
-    /// The time since its claim or its last renewal was sent.
+    /// Returns the time since the delivery's claim or latest renewal was sent.
     pub(super) fn age(&self) -> Duration {
         lock(&self.lease.since).elapsed()
     }
 
-    /// Whether its visibility time is nearly over, as after an outage.
+    /// Returns whether the delivery is unsettled and has used more than three quarters of its visibility timeout, for
+    /// example after an outage.
     pub(super) fn is_expiring(&self) -> bool {
         !self.is_settling() && self.age() > self.lease.visibility / 4 * 3
     }
@@ -186,9 +194,9 @@ impl Delivery {
     }
 }
 
-/// A negative acknowledgement: the reason of a failed attempt, and what becomes of the message.
+/// A negative acknowledgement, which gives the reason an attempt failed and says how the message should be retried.
 ///
-/// [`Delivery::fail`] takes one, and the handler of a [worker](super::Work) may return one as its error.
+/// Pass it to [`Delivery::fail`], or return it as the error of a [worker](super::Work)'s handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Nack {
@@ -198,18 +206,19 @@ pub struct Nack {
 }
 
 impl Nack {
-    /// A failure for this reason. If the message dies, its group keeps the first 200 bytes.
+    /// Creates a negative acknowledgement with the given reason. If the message becomes dead, its group stores the
+    /// first 200 bytes of the reason.
     pub fn new(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), pause: None, is_final: false }
     }
 
-    /// Sets the pause before the next attempt, in place of the topic's backoff.
+    /// Sets the delay before the next attempt, overriding the topic's backoff.
     pub fn retry_after(self, pause: Duration) -> Self {
         Self { pause: Some(pause), ..self }
     }
 
-    /// Declares the message dead at once, since no further attempt can succeed. A cluster below level 4 refuses that,
-    /// and a worker then reports an ordinary failure.
+    /// Marks the message as dead immediately, for failures that no retry can fix. A cluster below feature level 4
+    /// rejects this, in which case a worker reports an ordinary failure instead.
     pub fn dead(self) -> Self {
         Self { is_final: true, ..self }
     }

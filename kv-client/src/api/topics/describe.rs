@@ -1,4 +1,4 @@
-//! The state of a topic, read from its heads and groups.
+//! Topic status, assembled from each partition's head and group records.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -11,70 +11,71 @@ use kv_core::{
 use super::{CONCURRENT_HEADS_MAX, Message, Topic, TopicOptions};
 use crate::model::error::Result;
 
-/// The state of a topic. Its numbers are read one after the other, and not at one moment.
+/// The status of a topic. The numbers are read one after another, so they are not a consistent snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicStatus {
-    /// Its name.
+    /// The topic's name.
     pub name: String,
-    /// Its options, with all its groups.
+    /// The topic's options. `options.groups` lists all current consumer groups.
     pub options: TopicOptions,
-    /// Its partitions, by their numbers.
+    /// The status of each partition, indexed by partition number.
     pub partitions: Vec<PartitionStatus>,
 }
 
-/// The state of a partition.
+/// The status of one partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionStatus {
-    /// The offset of the oldest stored message; `next` if there is none.
+    /// The offset of the oldest stored message, or `next` if the partition is empty.
     pub first: u64,
-    /// The offset of the next message.
+    /// The offset that will be assigned to the next message.
     pub next: u64,
-    /// The number of stored messages.
+    /// Number of messages stored in the partition.
     pub messages: u64,
-    /// Their bytes.
+    /// Total size of the stored messages in bytes.
     pub bytes: u64,
-    /// The number of messages that age or a limit has dropped.
+    /// Number of messages dropped because they expired or the partition reached a limit.
     pub dropped: u64,
-    /// The number of delayed messages that are not due yet. They count for the limits, but not in `messages`.
+    /// Number of delayed messages that are not due yet. They count towards the partition's limits, but are not included
+    /// in `messages`.
     pub delayed: u64,
-    /// Their bytes.
+    /// Total size in bytes of the delayed messages that are not due yet.
     pub delayed_bytes: u64,
-    /// When the oldest stored message was published.
+    /// The publish time of the oldest stored message.
     pub oldest: Option<SystemTime>,
-    /// Its groups.
+    /// The status of each consumer group in this partition.
     pub groups: Vec<GroupStatus>,
 }
 
-/// The stored messages that a group has not settled.
+/// A consumer group's backlog: counts of the stored messages that the group hasn't settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
-    /// Its name.
+    /// The consumer group's name.
     pub name: String,
-    /// Those that were never delivered.
+    /// Number of messages that were never delivered to the group.
     pub waiting: u64,
-    /// Those that a consumer has, or that wait for another attempt.
+    /// Number of messages that are held by a consumer or waiting for a retry.
     pub pending: u64,
-    /// Those that have used up their attempts.
+    /// Number of messages that have exhausted their delivery attempts.
     pub dead: u64,
 }
 
 impl TopicStatus {
-    /// The number of stored messages.
+    /// Returns the number of stored messages across all partitions.
     #[must_use]
     pub fn messages(&self) -> u64 {
         self.partitions.iter().fold(0, |sum, partition| sum.saturating_add(partition.messages))
     }
 
-    /// The number of delayed messages that are not due yet.
+    /// Returns the number of delayed messages that are not due yet, across all partitions.
     #[must_use]
     pub fn delayed(&self) -> u64 {
         self.partitions.iter().fold(0, |sum, partition| sum.saturating_add(partition.delayed))
     }
 
-    /// Each group, over all partitions.
+    /// Returns the status of each consumer group, summed over all partitions.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupStatus> {
         let total = |name: &String| {
@@ -92,10 +93,10 @@ impl TopicStatus {
 }
 
 impl Topic {
-    /// Reads its options, its depth, and the progress of its groups.
+    /// Returns the topic's options, its message counts and the progress of its consumer groups.
     ///
     /// # Errors
-    /// `NotFound` without the topic.
+    /// Fails with `NotFound` if the topic doesn't exist.
     pub async fn describe(&self) -> Result<TopicStatus> {
         let layout = self.read_layout(None).await?;
         let reads: Vec<_> =
@@ -110,7 +111,7 @@ impl Topic {
         Ok(TopicStatus { name: self.name().to_owned(), options, partitions })
     }
 
-    /// The state of a partition, and the records with its options.
+    /// Reads a partition's status, along with the `Limits` and `Extra` records that hold the topic's options.
     async fn read_partition(&self, partition: &Partition, topic_id: u64) -> Result<(PartitionStatus, Limits, Extra)> {
         let head = self.head(partition, topic_id).await?;
         let extra = self.extra(partition, topic_id).await?;
@@ -152,19 +153,19 @@ impl Topic {
         let mut waiting =
             head.stored.count_from(group.next) + page.count_from(group.next) + index.count_after(group.next);
         if index.searched > Some(group.next) {
-            // The shard is still looking for the messages that level 4 has parked.
+            // The shard is still searching for messages that were parked (stored but unlisted) at level 4.
             waiting += extra.parked.count.saturating_sub(index.count());
         }
         let dead = group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64;
 
-        // The timer of a retry outlasts a message that age or a limit drops.
+        // A retry's timer remains even after its message expires or is dropped by a limit.
         let (stored, gone): (Vec<topic::PendingDelivery>, Vec<_>) =
             group.pending.iter().partition(|pending| head.stored.contains(pending.offset));
         let in_record = stored.len() as u64;
         let others = (head.stored.count() + extra.parked.count).saturating_sub(waiting + dead + in_record);
         let mut pending = in_record + extra.group(name).map_or(0, |extra| extra.retries).min(others);
 
-        // An ordered group waits for its consumer even if the message is gone.
+        // In an ordered topic, the group waits for the consumer even if the message no longer exists.
         if extra.is_ordered {
             pending += gone.iter().filter(|pending| pending.token != 0).count() as u64;
         }

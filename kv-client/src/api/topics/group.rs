@@ -1,4 +1,4 @@
-//! A group of consumers: the end of its deliveries, its place in the topic, and its removal.
+//! Consumer groups: settling deliveries, rewinding or skipping ahead, and adding or removing a group.
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
@@ -20,14 +20,14 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// A group of a topic; made by [`Topic::group`].
+/// A handle to one of a topic's consumer groups, created by [`Topic::group`].
 #[derive(Clone, Debug)]
 pub struct Group {
     pub(super) topic: Topic,
     name: Arc<str>,
 }
 
-/// The name of one delivery. Its text can be passed to another process.
+/// Identifies one delivery of a message. The id can be formatted as a string and parsed by another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeliveryId {
     pub(super) topic_id: u64,
@@ -36,28 +36,28 @@ pub struct DeliveryId {
     pub(super) token: u64,
 }
 
-/// A consumer's word on a delivery.
+/// How a consumer settles or extends a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// As [`Delivery::ack`](super::Delivery::ack).
+    /// Acknowledge the message, like [`Delivery::ack`](super::Delivery::ack).
     Done,
-    /// As [`Delivery::retry_after`](super::Delivery::retry_after).
+    /// Redeliver the message after this delay, like [`Delivery::retry_after`](super::Delivery::retry_after).
     RetryAfter(Duration),
-    /// As [`Delivery::extend`](super::Delivery::extend).
+    /// Reset the visibility timeout to this duration from now, like [`Delivery::extend`](super::Delivery::extend).
     Extend(Duration),
-    /// As [`Delivery::release`](super::Delivery::release).
+    /// Return the message without using up an attempt, like [`Delivery::release`](super::Delivery::release).
     Release,
 }
 
-/// The way in which an operator moves a group.
+/// The direction in which a consumer group's position is moved: back for a rewind, forward for a skip.
 #[derive(Clone, Copy)]
 enum Direction {
     Back,
     Forward,
 }
 
-/// A consumer's word, as a shard takes it.
+/// A consumer's acknowledgement or failure report for a delivery, in the form that is sent to the shard.
 #[derive(Clone, Debug)]
 pub(super) enum Disposition {
     Verdict(topic::Verdict),
@@ -80,7 +80,7 @@ fn pause_of(pause: Duration) -> Result<Ttl> {
 }
 
 impl Topic {
-    /// The group with this name. Its first consumer creates it.
+    /// Returns a handle to the consumer group with this name. The group is created when its first consumer joins.
     #[must_use]
     pub fn group(&self, name: impl AsRef<str>) -> Group {
         Group { topic: self.clone(), name: name.as_ref().into() }
@@ -88,16 +88,18 @@ impl Topic {
 }
 
 impl Group {
-    /// Its name.
+    /// Returns the consumer group's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Gives many deliveries one verdict, with one command for each partition. Returns those for which it is too late.
+    /// Applies `verdict` to multiple deliveries, batching them into one command per partition. Returns the ids of the
+    /// deliveries that were already settled or redelivered.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group. After an error, some may be done.
+    /// Fails with `NotFound` if the topic or the group doesn't exist. After an error, some of the deliveries may have
+    /// been settled.
     pub async fn settle(
         &self,
         deliveries: impl IntoIterator<Item = DeliveryId>,
@@ -106,10 +108,11 @@ impl Group {
         self.settle_all(Vec::from_iter(deliveries), &Disposition::of(verdict)?).await
     }
 
-    /// The same for [failed attempts](super::Delivery::fail).
+    /// Reports a [failed attempt](super::Delivery::fail) for multiple deliveries. Like [`Self::settle`], returns the
+    /// ids of the deliveries that were already settled or redelivered.
     ///
     /// # Errors
-    /// As [`Self::settle`].
+    /// Same as [`Self::settle`].
     pub async fn fail(
         &self,
         deliveries: impl IntoIterator<Item = DeliveryId>,
@@ -120,10 +123,11 @@ impl Group {
         self.settle_all(ids, &self.disposition_for(&nack).await?).await
     }
 
-    /// Adds the group, and returns whether it is new. From now on a queue keeps its messages for it.
+    /// Adds the consumer group to the topic, and returns whether it is new. From then on, a queue retains messages
+    /// until this group settles them.
     ///
     /// # Errors
-    /// `NotFound` without the topic; `Invalid` if that has 32 other groups.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if it already has 32 other groups.
     pub async fn add(&self) -> Result<bool> {
         let name = name_of(&self.name)?;
         let layout = self.topic.read_layout(None).await?;
@@ -138,24 +142,28 @@ impl Group {
         Ok(is_new)
     }
 
-    /// Lets the group begin again at an earlier place, and returns the number of messages that it gets again. From there
-    /// on it forgets which messages are pending or dead. A queue has only the messages that some group has not settled.
-    /// A rewind never moves a group forward; [`Self::skip`] does.
+    /// Rewinds the group to an earlier position, and returns the number of messages that will be redelivered. The
+    /// pending or dead state of messages from that position onwards is cleared. A queue only retains messages that some
+    /// group hasn't settled, so only those can be replayed. A rewind never moves a group forward; use [`Self::skip`]
+    /// for that.
     ///
-    /// A message that waits for a retry may arrive twice. In an ordered topic, the replay begins when the running job
-    /// has ended.
+    /// A message that is waiting for a retry may be delivered twice. In an ordered topic, the replay starts once the
+    /// running job finishes.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group; `Invalid` below level 4. After an unknown outcome, call it again.
+    /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
+    /// level 4. If the outcome is unknown, retry the call.
     pub async fn rewind(&self, start: impl Into<Start>) -> Result<u64> {
         self.move_to(start.into(), Direction::Back).await
     }
 
-    /// Settles the group's messages before a place unprocessed, also those that wait for a retry, and returns their number.
-    /// [`Start::Now`] skips the whole backlog. Dead messages stay, as do those that a consumer has.
+    /// Skips the group's messages before position `to` by settling them unprocessed, and returns how many were skipped.
+    /// This includes messages that are waiting for a retry, but not dead messages or messages held by a consumer.
+    /// [`Start::Now`] skips the whole backlog.
     ///
     /// # Errors
-    /// `NotFound` without the topic or the group; `Invalid` below level 5. After an unknown outcome, call it again.
+    /// Fails with `NotFound` if the topic or the group doesn't exist, or `Invalid` if the cluster is below feature
+    /// level 5. If the outcome is unknown, retry the call.
     pub async fn skip(&self, to: impl Into<Start>) -> Result<u64> {
         self.move_to(to.into(), Direction::Forward).await
     }
@@ -185,8 +193,8 @@ impl Group {
         let cancels = own.is_some() && self.topic.lists_retries(partition).await?;
         let again = self.topic.run_and_sweep(partition, topic_id, TopicAction::Rewind(name.clone(), offset)).await?;
 
-        // The rewind brings these messages back, so their retries would deliver them twice. Retries that have begun
-        // since are needed.
+        // The rewind redelivers these messages, so cancel their retries to avoid delivering them twice. Retries
+        // scheduled after the rewind must be kept.
         if cancels && let Some(own) = own {
             let is_replaced = |slot, retry: Retry| {
                 let is_older = match slot {
@@ -215,27 +223,30 @@ impl Group {
                 skipped += self.topic.cancel_retries(partition, topic_id, &is_skipped).await?;
             }
 
-            // Retries may have come back into the group's record meanwhile.
+            // Skip again, because due retries may have moved back into the group's record in the meantime.
             Ok(skipped + self.topic.run_and_sweep(partition, topic_id, skip).await?)
         };
         rest.await.map_err(|error| partial_failure(error, true))
     }
 
-    /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled. Stop the
-    /// group's consumers first: their next claim would add it again.
+    /// Removes the consumer group, and returns whether it existed. A queue then deletes all messages that its other
+    /// groups have settled. Stop the group's consumers first, because their next claim would recreate the group.
     ///
-    /// Below level 5, a queue also deletes the messages of this group's waiting retries beyond the first 128, unless
-    /// another group had yet to get them when they failed.
+    /// Below feature level 5, if this group has more than 128 waiting retries, a queue also deletes the messages of the
+    /// retries beyond the first 128. The exception is messages that another group had not yet received when they
+    /// failed.
     ///
     /// # Errors
-    /// `NotFound` without the topic.
+    /// Fails with `NotFound` if the topic doesn't exist.
     pub async fn remove(&self) -> Result<bool> {
         let has_existed = self.topic.run_on_all_partitions(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
         self.topic.cancel_retries_of_removed_groups().await.map_err(|error| partial_failure(error, has_existed))?;
         Ok(has_existed)
     }
 
-    /// Below level 4 a cluster keeps no reasons, and each topic has the default backoff.
+    /// Converts a `Nack` into the form that is sent to the shard. Below feature level 4, a non-final failure becomes a
+    /// plain delayed retry, because such a cluster doesn't store failure reasons and every topic has the default
+    /// backoff.
     pub(super) async fn disposition_for(&self, nack: &Nack) -> Result<Disposition> {
         let pause = nack.pause.map(pause_of).transpose()?;
         if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
@@ -253,7 +264,7 @@ impl Group {
             ids.chunk_by(|one, other| (one.topic_id, one.partition) == (other.topic_id, other.partition));
         let batches: Vec<_> = by_partition.flat_map(|ids| ids.chunks(BATCH_MAX)).collect();
 
-        // One late delivery makes the shard refuse its whole batch.
+        // The shard rejects the whole batch if any delivery in it is late, so then settle its deliveries individually.
         let mut late = Vec::new();
         for (done, batch) in batches.into_iter().enumerate() {
             if self.is_late(batch, disposition).await.map_err(|error| partial_failure(error, done > 0))? {
@@ -274,7 +285,8 @@ impl Group {
         self.topic.client().transact(Transaction::new().on_topic(self.command(ids, disposition))).await.map(drop)
     }
 
-    /// The command for one or more deliveries of one partition.
+    /// Builds the topic command that applies `disposition` to `ids`, which must be non-empty and belong to one
+    /// partition.
     pub(super) fn command(&self, ids: &[DeliveryId], disposition: &Disposition) -> Result<TopicPart> {
         let name = name_of(&self.name)?;
         let action = match disposition {

@@ -1,4 +1,4 @@
-//! Reads a partition backwards: pages of its history, and the start of its last messages.
+//! Reading a partition backwards, to page through its history or to find where its last N messages start.
 
 use std::ops::Range;
 
@@ -14,17 +14,20 @@ use crate::{
     model::{error::Result, types::Consistency},
 };
 
-/// A page ends with the message that brings it to this size.
+/// Target size of a history page in bytes. A page ends with the message that reaches this size.
 const PAGE_BYTES: usize = 1024 * 1024;
 
 impl Topic {
-    /// The newest stored messages of a partition before an offset, or before its end, in ascending order.
+    /// Returns a page of a partition's history: the newest stored messages before offset `before`, or before the end of
+    /// the partition if it is `None`. The messages are in ascending offset order.
     ///
-    /// A page has up to `limit` messages, and ends early at about 1 MiB. For the page before it, pass the offset of its
-    /// first message. Only an empty page means that there are no older messages.
+    /// A page contains up to `limit` messages, and is cut off at about 1 MiB. To fetch the preceding page, pass the
+    /// offset of this page's first message. A short page doesn't mean that there are no older messages; only an empty
+    /// page does.
     ///
     /// # Errors
-    /// `NotFound` without the topic; `Invalid` without the partition, or unless `limit` is 1 to 128.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the partition doesn't exist or `limit` is not
+    /// between 1 and 128.
     pub async fn history(&self, partition: u32, before: Option<u64>, limit: usize) -> Result<Vec<Message>> {
         if !(1..=BATCH_MAX).contains(&limit) {
             return Err(invalid(format!("the limit of a page of history is 1 to {BATCH_MAX} messages")));
@@ -53,12 +56,14 @@ impl Topic {
         }
         messages.reverse();
 
-        // If the topic was created anew meanwhile, the page could mix the messages of both.
+        // Check that the topic wasn't recreated during the scan, or the page could mix messages from the old and new
+        // topic.
         self.head(partition, layout.id).await?;
         Ok(messages)
     }
 
-    /// The offset of the oldest among the last `count` stored messages, or the partition's end if there are none.
+    /// Returns the offset at which a partition's last `count` stored messages start, or the partition's end offset if
+    /// there are none.
     pub(super) async fn first_of_last(&self, partition: &Partition, head: &Head, count: u64) -> Result<u64> {
         let gapless = head.next.saturating_sub(count);
         if head.stored.count_from(gapless) == head.next - gapless {
@@ -68,7 +73,7 @@ impl Topic {
             return Ok(first_of_last_in_head(head, count));
         }
 
-        // The head's gaps may hold messages that wait for retries.
+        // Gaps in the head's offset list may contain messages that are waiting for retries, so scan the keys.
         let mut entries = self.scan(partition, 0..head.next).reverse().keys_only().limit(count).stream();
         let mut first = head.next;
         while let Some(entry) = entries.try_next().await? {
@@ -77,14 +82,15 @@ impl Topic {
         Ok(first)
     }
 
-    /// A scan of the messages with these offsets.
+    /// Builds a linearizable scan of the partition's messages in the given offset range.
     pub(super) fn scan(&self, partition: &Partition, offsets: Range<u64>) -> Scan {
         let [from, to] = [offsets.start, offsets.end].map(|offset| partition.message(offset));
         self.client().scan(from.as_bytes()..to.as_bytes()).consistency(Consistency::Linearizable)
     }
 }
 
-/// [`Topic::first_of_last`] if the head names all messages. It bisects, since a forged head can name any number.
+/// Implements [`Topic::first_of_last`] for the case where the head record lists all stored messages. Uses binary
+/// search, because a forged head can list arbitrarily many offsets.
 fn first_of_last_in_head(head: &Head, count: u64) -> u64 {
     let mut open = 0..head.next;
     while !open.is_empty() {

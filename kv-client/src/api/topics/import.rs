@@ -1,10 +1,12 @@
-//! Writes the keys of a topic that come from an export or a backup, so that the topic appears whole or not at all.
+//! Imports a topic's keys from an export or a backup, so that the topic appears atomically.
 //!
-//! Heads, groups and messages of two moments don't fit together. So a topic that exists is never written to. All other
-//! keys are written as they come, since no client finds them without the settings. One transaction writes settings and heads last.
+//! Head records, groups and messages from different points in time are inconsistent with each other, so an import never
+//! writes to an existing topic. Most keys are written as they arrive, since clients can't find them without the topic's
+//! settings. The settings and the heads are written last, in a single transaction.
 //!
-//! Before its first write to a partition, an import *claims* it: it writes a head of no topic, and deletes what another import
-//! has left there. Each later write requires that head. So of two imports that overlap, the earlier one writes no more.
+//! Before its first write to a partition, an import *claims* the partition: it writes a placeholder head that belongs
+//! to no topic, and deletes any keys left there by another import. Every later write is conditional on that head's
+//! revision. So if two imports overlap, the earlier one is fenced off.
 
 use std::{
     collections::BTreeMap,
@@ -37,16 +39,17 @@ use crate::{
     },
 };
 
-/// The role of a key in its topic.
+/// The role of a key within a topic: the topic's settings, or one of a partition's records.
 pub(crate) enum TopicKey {
     Settings,
     OfPartition(Partition, KeyKind),
 }
 
 impl TopicKey {
-    /// The topic of an entry, and its role there. Applications may have keys of their own below `topics/`.
+    /// Returns the topic that an entry belongs to and the key's role in it, or `None` if it isn't a topic key.
+    /// Applications may store their own keys under `topics/`.
     pub(crate) fn of(key: &[u8], value: &[u8]) -> Option<(Name, Self)> {
-        // A deduplication id makes a key of any bytes.
+        // Parse the key as bytes, because a deduplication id in it can contain arbitrary bytes.
         let mut parts = key.strip_prefix(TOPICS.as_bytes())?.splitn(2, |byte| *byte == b'/');
         let name = Name::new(Bytes::copy_from_slice(parts.next()?)).ok()?;
         if parts.next()? == SETTINGS.as_bytes() {
@@ -58,18 +61,18 @@ impl TopicKey {
     }
 }
 
-/// The keys of one topic that have come so far.
+/// A summary of the keys received so far for one imported topic, used to check that the topic is complete.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TopicParts {
     settings: Option<Bytes>,
     heads: BTreeMap<Partition, Bytes>,
-    /// The number of each partition's messages, and their highest offset.
+    /// The number of messages received and their highest offset, per partition.
     messages: BTreeMap<Partition, (u64, u64)>,
     extras: BTreeMap<Partition, Bytes>,
-    /// The number of each partition's timers.
+    /// Number of timer records received, per partition.
     timers: BTreeMap<Partition, u64>,
     indexes: BTreeMap<Partition, Bytes>,
-    /// The number of each partition's pages.
+    /// Number of offset list pages received, per partition.
     pages: BTreeMap<Partition, usize>,
     pub(crate) keys: u64,
 }
@@ -101,8 +104,10 @@ impl TopicParts {
         }
     }
 
-    /// The first thing that the topic lacks. Count its messages only if the source can have lost a part of a partition:
-    /// a head may also name messages that somebody has deleted.
+    /// Returns a description of the first missing part of the topic, or `None` if the topic is complete.
+    ///
+    /// Only set `counts_messages` if the source can contain partial partitions, because a head record may also list
+    /// messages whose keys someone deleted.
     pub(crate) fn missing_part(&self, name: &Name, counts_messages: bool) -> Option<String> {
         let Some((id, partitions)) = self.settings.as_ref().and_then(|settings| parse_settings(name, settings)) else {
             return Some("its settings".to_owned());
@@ -111,7 +116,7 @@ impl TopicParts {
             let head = self.heads.get(partition).and_then(decode_head).filter(|head| head.topic_id == id);
             let Some(head) = head else { return Some(format!("its partition {number}")) };
 
-            // An export leaves out the messages that expire while it runs, which are the oldest.
+            // An export omits messages that expire while it runs, and those are always the oldest.
             let (count, highest) = self.messages.get(partition).copied().unwrap_or_default();
             let lacks_newest = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
             let extra = self.extra(partition).unwrap_or_default();
@@ -122,7 +127,7 @@ impl TopicParts {
                 return Some(format!("messages of its partition {number}"));
             }
 
-            // An export also misses a timer that fires while it runs.
+            // An export also misses timers that fire while it runs.
             let queues = extra.groups.iter().map(|group| &group.returns).chain(&extra.retired);
             let returns = queues.map(ReturnQueue::count).fold(0, u64::saturating_add);
             let timers = self.timers.get(partition).copied().unwrap_or(0);
@@ -146,8 +151,10 @@ fn decode_head(value: &Bytes) -> Option<Head> {
     Head::decode(entry_of(value)?).ok()
 }
 
-/// The level that an entry needs, if that is above the level of topics. Below level 4, timers would vanish, and an ordered
-/// topic would lose its order. Below level 5, no group would get the messages that pages list.
+/// Returns the cluster feature level required to import an entry, or `None` if basic topic support is enough.
+///
+/// Below level 4, timers would be lost and an ordered topic would lose its ordering. Below level 5, messages listed in
+/// offset pages would never be delivered to any group.
 pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     match Partition::of_key(key)?.1 {
         KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
@@ -160,34 +167,37 @@ pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     }
 }
 
-/// No topic has the id 0.
+/// Returns whether a head record is the placeholder with which an import claims a partition. The placeholder has topic
+/// id 0, which no real topic uses.
 fn is_claim(head: &Entry) -> bool {
     Head::decode(head.clone()).is_ok_and(|head| head.topic_id == 0)
 }
 
-/// The end of a topic's import.
+/// The outcome of importing one topic.
 pub(crate) enum TopicImportOutcome {
-    /// So many keys were written.
+    /// The topic was created. Contains the number of keys written.
     Written(u64),
-    /// The cluster has this topic, with the same heads.
+    /// The cluster already has this topic, with identical settings and head records.
     Same,
-    /// The cluster has another topic of this name, or the same one at another moment. Or another import has taken over.
+    /// The cluster has a different topic with this name or a different state of the same topic, or another import took
+    /// over.
     Exists,
-    /// The source lacks this part.
+    /// The source is missing part of the topic. Contains a description of the missing part.
     Incomplete(String),
 }
 
-/// The import of one topic.
+/// The state of one topic's import while it is in progress.
 #[derive(Debug)]
 pub(crate) struct TopicImport {
     name: Name,
     topic: Topic,
     counts_messages: bool,
     is_free: OnceCell<bool>,
-    /// The revision of each claim; `None` if a topic or another import was quicker.
+    /// The revision of the placeholder head with which this import claimed each partition, or `None` if a topic or
+    /// another import got there first.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
-    /// The level that the shard of each partition is known to have.
+    /// The feature level that each partition's shard is known to support, cached to avoid repeated checks.
     levels: Mutex<BTreeMap<Partition, Level>>,
     delays: Mutex<BTreeMap<Partition, Vec<Delay>>>,
 }
@@ -207,7 +217,8 @@ impl TopicImport {
         }
     }
 
-    /// Whether the cluster has the topic, or so much of it that it may be in use.
+    /// Returns whether the cluster has the topic's settings, or a real head record for any partition, in which case the
+    /// topic may be in use.
     pub(crate) async fn exists(&self) -> Result<bool> {
         if self.stored(self.settings_key().as_bytes()).await?.is_some() {
             return Ok(true);
@@ -220,7 +231,8 @@ impl TopicImport {
         Ok(!try_join_all(heads).await?.iter().flatten().all(is_claim))
     }
 
-    /// Writes a key, or keeps it for [`Self::finish`].
+    /// Imports one of the topic's keys. The settings and head records are buffered until [`Self::finish`], and other
+    /// keys are written immediately.
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, mut ttl: Option<Duration>) -> Result<()> {
         lock(&self.parts).record(&role, &value);
         let (partition, kind) = match role {
@@ -239,7 +251,7 @@ impl TopicImport {
             lock(&self.delays).entry(partition.clone()).or_default().push(delay);
         }
 
-        // If the claim is gone, the last transaction fails too.
+        // A conflict can be ignored here: if the claim was lost, the final transaction fails too.
         let guarded = Transaction::new().require(partition.head().as_bytes(), claim);
         let put = match ttl {
             Some(ttl) => guarded.put_with_ttl(key, value, ttl),
@@ -266,7 +278,8 @@ impl TopicImport {
         }
     }
 
-    /// Makes the topic exist, if all of it has come.
+    /// Completes the import by creating the topic, provided that all its parts were received. If the topic isn't
+    /// created, deletes the keys written so far.
     pub(crate) async fn finish(&self) -> Result<TopicImportOutcome> {
         let parts = lock(&self.parts).clone();
         let end = match parts.missing_part(&self.name, self.counts_messages) {
@@ -291,7 +304,8 @@ impl TopicImport {
     async fn start_delays(&self) -> Result<()> {
         let delays = std::mem::take(&mut *lock(&self.delays));
         for (partition, mut delays) in delays {
-            // Only a backup has all timers of a partition at one moment.
+            // Unlike a backup, an export doesn't capture all of a partition's timers at the same moment, so correct for
+            // the skew.
             if self.counts_messages {
                 preserve_order(&mut delays);
             }
@@ -319,7 +333,8 @@ impl TopicImport {
         claim.get_or_try_init(|| self.claim(partition)).await.copied()
     }
 
-    /// Returns false if a topic has the name. An interrupted import may have left more partitions than this one has.
+    /// Deletes the keys left under this topic name by an interrupted import, which may have had more partitions than
+    /// this one. Returns `false` if the name is taken by an existing topic.
     async fn free_the_name(&self) -> Result<bool> {
         if self.exists().await? {
             return Ok(false);
@@ -333,7 +348,8 @@ impl TopicImport {
         Ok(true)
     }
 
-    /// Takes a partition from any other import, and empties it.
+    /// Claims a partition for this import, taking it over from any other import, and deletes its other keys. Returns
+    /// the claim's revision, or `None` if the partition belongs to a topic or was claimed concurrently.
     async fn claim(&self, partition: &Partition) -> Result<Option<Revision>> {
         let present = self.topic.read(partition.head(), None).await?;
         if !present.iter().all(is_claim) {
@@ -352,7 +368,8 @@ impl TopicImport {
         self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
     }
 
-    /// Deletes all keys of a partition but its head, as long as the claim holds.
+    /// Deletes all of a partition's keys except its head record. Stops early if this import loses its claim on the
+    /// partition.
     async fn empty(&self, partition: &Partition, claim: Revision) -> Result<()> {
         let head = partition.head().as_bytes();
         let mut batches =
@@ -369,7 +386,7 @@ impl TopicImport {
         Ok(())
     }
 
-    /// Returns the revision of the first write; `None` if a requirement did not hold.
+    /// Commits a transaction and returns the revision of its first write, or `None` if one of its requirements failed.
     async fn commit(&self, transaction: Transaction) -> Result<Option<Revision>> {
         let committed = ignore_error(ErrorKind::Conflict, self.topic.client().transact(transaction).await)?;
         Ok(committed.map(|committed| committed.revisions.first().copied().unwrap_or_default()))
@@ -379,7 +396,7 @@ impl TopicImport {
         Ok(!self.topic.client().keys_below(self.topic.prefix() + "{").limit(1).await?.is_empty())
     }
 
-    /// Whether the cluster has these very settings and heads.
+    /// Returns whether the cluster already stores exactly the settings and head records in `parts`.
     async fn is_stored(&self, parts: &TopicParts) -> Result<bool> {
         for (partition, head) in &parts.heads {
             if self.stored(partition.head().as_bytes()).await?.as_ref() != Some(head) {

@@ -1,8 +1,9 @@
-//! Keeps the order of delayed messages through an import.
+//! Preserves the order of delayed messages across an import.
 //!
-//! A delay runs from the write of its timer, and an import writes many keys at once, in any order. So it first writes
-//! each timer with an hour added. Once the topic exists, it writes the timers again with their true delays, the shortest
-//! first. If the import is cut short in between, the remaining messages come late, but none is lost.
+//! A delay starts when its timer is written, and an import writes many keys concurrently, in any order. So the import
+//! first writes each timer with an extra hour. Once the topic exists, it rewrites the timers with their real delays,
+//! shortest first. If the import is interrupted between these steps, the remaining messages are delivered late, but
+//! none is lost.
 
 use std::time::Duration;
 
@@ -20,40 +21,43 @@ use crate::{
     model::error::{Error, ErrorKind, Outcome, Result},
 };
 
-/// The time that is added to a delay until the import ends.
+/// Time in milliseconds that is added to each message's delay until the import finishes.
 const HOLD_MILLIS: u64 = 3_600_000;
-/// The time that an export may take between the reads of two neighbouring timers.
+/// Maximum time that an export is assumed to take between reading two adjacent timers.
 const READ_GAP_MAX: Duration = Duration::from_secs(10);
-/// Most tries to write a batch of timers that a purge or their expiry is changing. Then the import fails.
+/// Maximum number of attempts to rewrite a batch of timers that are concurrently being purged or expiring, before the
+/// import fails.
 const ATTEMPTS_MAX: u32 = 16;
 
-/// A delayed message whose timer an import has written.
+/// A delayed message whose timer was written by an import and must be reset to its real delay.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Delay {
     slot: Slot,
     left: Duration,
-    /// When it is due by its publisher's clock.
+    /// The time at which the message is due according to the publisher's clock, in milliseconds since the Unix epoch.
     time_ms: u64,
     bytes: usize,
 }
 
 impl Delay {
-    /// `None` if the entry is no delayed message.
+    /// Decodes a timer entry with `left` time remaining. Returns `None` if the entry is not a delayed message.
     pub(super) fn of(slot: Slot, entry: Entry, left: Duration) -> Option<Self> {
         let (_, Timer::Message(message)) = Timer::decode(entry).ok()? else { return None };
         let time_ms = message_from_value(message.as_bytes()).time_ms;
         Some(Self { slot, left, time_ms, bytes: message.as_bytes().len() })
     }
 
-    /// The time to live for the first write of its timer.
+    /// Returns the time to live for the import's first write of the timer: the remaining delay plus an hour.
     pub(super) fn initial_ttl(&self) -> Duration {
         let millis = u64::try_from(self.left.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(Ttl::clamped(millis.saturating_add(HOLD_MILLIS)).millis())
     }
 }
 
-/// An export reads timers one page after the other, so of two with the same deadline the later one has less time left.
-/// This lets no message overtake one that is dated before it for that reason.
+/// Adjusts the remaining delays so that export skew doesn't make a message overtake one with an earlier timestamp.
+///
+/// An export reads timers page by page, so if two timers have the same expiry time, the one read later has less time
+/// left.
 pub(super) fn preserve_order(delays: &mut [Delay]) {
     delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
     let mut last_read = Duration::ZERO;
@@ -69,7 +73,7 @@ pub(super) fn preserve_order(delays: &mut [Delay]) {
 }
 
 impl Topic {
-    /// Lets the delays of a partition run from now on.
+    /// Rewrites a partition's imported timers with their real delays, shortest first, so that the delays start now.
     pub(super) async fn start_delays(&self, partition: &Partition, mut delays: Vec<Delay>) -> Result<()> {
         delays.sort_unstable_by_key(|delay| (delay.left, delay.slot));
 
@@ -97,7 +101,7 @@ impl Topic {
                 return Ok(());
             }
 
-            // A timer that has fired or was purged must not come back.
+            // Make the writes conditional, so that a timer that fired or was purged isn't recreated.
             let mut writes = Transaction::new();
             for ((key, entry), delay) in keys.iter().zip(entries).zip(batch) {
                 let Some(Entry { revision, value }) = entry else { continue };

@@ -1,4 +1,5 @@
-//! Messages as JSON. A reader decodes each by itself, so that it still has the delivery of one that does not decode.
+//! JSON-encoded messages. Readers decode each message explicitly, so they can still settle the delivery of a message
+//! that fails to decode.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -12,7 +13,7 @@ use crate::{
 };
 
 impl Topic {
-    /// Publishes a value as JSON.
+    /// Publishes a value encoded as JSON.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -27,37 +28,38 @@ impl Topic {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the value does not encode.
+    /// Fails with `Invalid` if the value can't be serialized.
     pub fn publish_json(&self, value: &impl Serialize) -> Result<Publish> {
         encode(self.prefix().as_bytes(), value).map(|value| self.publish(value))
     }
 }
 
 impl Transaction {
-    /// Publishes a value as JSON if the transaction commits.
+    /// Publishes a value encoded as JSON if the transaction commits.
     ///
     /// # Errors
-    /// `Invalid` if the value does not encode.
+    /// Fails with `Invalid` if the value can't be serialized.
     pub fn publish_json(self, topic: &Topic, value: &impl Serialize) -> Result<Self> {
         encode(topic.prefix().as_bytes(), value).map(|value| self.publish(topic, value))
     }
 }
 
 impl Txn {
-    /// Publishes a value as JSON with the commit.
+    /// Publishes a value encoded as JSON when the transaction commits.
     ///
     /// # Errors
-    /// `Invalid` if the value does not encode.
+    /// Fails with `Invalid` if the value can't be serialized.
     pub fn publish_json(&self, topic: &Topic, value: &impl Serialize) -> Result<()> {
         encode(topic.prefix().as_bytes(), value).map(|value| self.publish(topic, value))
     }
 }
 
 impl Message {
-    /// Decodes its value from JSON.
+    /// Deserializes the message's value from JSON.
     ///
     /// # Errors
-    /// `Invalid`, with the key that stores the message, if it is not the JSON of a `T`.
+    /// Fails with `Invalid` if the value is not valid JSON for `T`. The error includes the key under which the message
+    /// is stored.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         decode(Some(self.stored_key().as_bytes()), &self.value)
     }

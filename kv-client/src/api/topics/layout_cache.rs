@@ -1,7 +1,8 @@
-//! The layouts of topics, for a node that makes a client for each request and would read the layout each time.
+//! A cache of topic layouts, for a node that creates a client per request and would otherwise read the layout on every
+//! publish.
 //!
-//! Nothing tells the cache of a deletion. A publish names the topic's id, so the partition refuses one with an old layout,
-//! and the publish then reads the new one.
+//! The cache is not invalidated when a topic is deleted. Each publish carries the topic's id, so the partition rejects
+//! a publish with a stale layout, and the publish then reads the current layout.
 
 use std::{
     num::NonZeroUsize,
@@ -22,14 +23,15 @@ use crate::model::{
     types::Revision,
 };
 
-/// Most topics of a cache, which then takes about 1 MiB. A publish to another topic costs one more read.
+/// Maximum number of topics in the layout cache, which then uses about 1 MiB. A cache miss costs a publish one extra
+/// read.
 const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
 
-/// The layouts of the topics that were published to last.
+/// An LRU cache of the layouts (id and partition count) of recently published topics.
 #[derive(Debug)]
 pub struct LayoutCache(Mutex<LruCache<String, CachedLayout>>);
 
-/// A layout without the keys of its partitions, which can take 20 KiB.
+/// A compact form of a topic's layout. It omits the partition keys, which can take up 20 KiB.
 #[derive(Clone, Copy, Debug)]
 struct CachedLayout {
     id: u64,
@@ -44,10 +46,11 @@ impl Default for LayoutCache {
 }
 
 impl LayoutCache {
-    /// Runs a publish. It uses the cache only if its caller `may_read` the key that has the layout.
+    /// Executes a publish using the cached layout of its topic. The cache is bypassed unless `may_read` confirms that
+    /// the caller is allowed to read the topic's settings key.
     ///
     /// # Errors
-    /// Those of the publish.
+    /// Fails if the publish fails.
     pub async fn publish(&self, publish: Publish, may_read: impl FnOnce(&[u8]) -> bool) -> Result<Published> {
         let topic = publish.topic.clone();
         if !may_read((topic.prefix() + SETTINGS).as_bytes()) {
@@ -63,7 +66,8 @@ impl LayoutCache {
         let end = Instant::now() + topic.client().backend.deadline();
         let mut published = publish.clone().await;
 
-        // A node waits out an overload only after a request's first operation, so this attempt begins with the read.
+        // A node only waits out an overload after a request's first operation, so retry with the layout read as that
+        // first operation.
         let is_put_off =
             |error: &Error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
         if kept.is_some() && published.as_ref().is_err_and(is_put_off) && Instant::now() < end {
@@ -71,7 +75,8 @@ impl LayoutCache {
             published = publish.deadline(end.saturating_duration_since(Instant::now())).await;
         }
 
-        // After a failure the next publish begins with the read. In an outage, that fails with a known outcome.
+        // Evict the layout after a failure, so that the next publish starts with the read. During an outage, that read
+        // fails with a known outcome.
         let layout = lock(&topic.0.layout).clone().filter(|_| published.is_ok());
         if let Some(layout) = layout {
             let kept =

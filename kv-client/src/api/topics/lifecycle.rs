@@ -1,7 +1,8 @@
-//! Creates, changes, lists and deletes topics.
+//! Creating, configuring, listing and deleting topics.
 //!
-//! One transaction writes the settings and all heads. A deletion removes the heads first, which stops all commands, and
-//! the settings last. So an interrupted one can be repeated, and no new topic meets the keys of an old one.
+//! A topic is created by one transaction that writes its settings and all head records. Deletion removes the heads
+//! first, which stops all commands, and the settings last. So an interrupted deletion can be retried, and a new topic
+//! never encounters an old topic's keys.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -30,36 +31,39 @@ use crate::{
 };
 
 pub(super) const SETTINGS: &str = "settings";
-/// The beginning of the settings, with the version of their format.
+/// The prefix of a topic's settings value, which includes the format version.
 const FORMAT: &str = "topic/1 id=";
-/// A listing reads so many keys before it leaps to the next topic.
+/// Number of keys fetched per scan when listing topics. Between scans, the listing can seek past the rest of a topic's
+/// keys.
 const LIST_PAGE_KEYS: u64 = 256;
 const CONCURRENT_DELETIONS_MAX: usize = 8;
-/// One transaction writes the settings, and then two keys for each partition.
+/// Maximum number of partitions for a new topic that needs an `Extra` record. The limit exists because one transaction
+/// writes the settings and two keys per partition.
 const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
 
-/// The part of a topic that never changes.
+/// The immutable properties of a topic: its id and its partitions.
 #[derive(Debug)]
 pub(super) struct Layout {
     pub(super) id: u64,
     pub(super) partitions: Vec<Partition>,
-    /// That of the settings.
+    /// The revision of the topic's settings key.
     pub(super) revision: Revision,
 }
 
 impl Client {
-    /// The names of all topics, ascending. It needs the right to read `topics/`.
+    /// Returns the names of all topics in ascending order. Requires read permission for `topics/`.
     ///
     /// # Errors
-    /// Those of a scan.
+    /// Fails with the same errors as a scan.
     pub async fn topics(&self) -> Result<Vec<String>> {
         self.topics_with_prefix("").await
     }
 
-    /// The same for the names that begin so. It needs the right to read `topics/PREFIX`.
+    /// Returns the names of the topics that start with `prefix`, in ascending order. Requires read permission for
+    /// `topics/PREFIX`.
     ///
     /// # Errors
-    /// Those of a scan.
+    /// Fails with the same errors as a scan.
     pub async fn topics_with_prefix(&self, prefix: &str) -> Result<Vec<String>> {
         let mut names = BTreeSet::new();
         let mut after = Vec::new();
@@ -88,10 +92,11 @@ impl Client {
 }
 
 impl Topic {
-    /// Creates the topic.
+    /// Creates the topic with the given options.
     ///
     /// # Errors
-    /// `Conflict` if it exists; `Invalid` if an option is out of bounds, or other keys have its prefix.
+    /// Fails with `Conflict` if the topic already exists, or `Invalid` if an option is out of range or other keys exist
+    /// under the topic's prefix.
     pub async fn create(&self, options: TopicOptions) -> Result<()> {
         let partitions = partitions_of(&name_of(self.name())?, options.partitions)?;
         let groups: BTreeSet<_> = options.groups.iter().map(|group| name_of(group)).collect::<Result<_>>()?;
@@ -111,8 +116,8 @@ impl Topic {
         }
         self.check_name_is_free().await?;
 
-        // Older nodes would take the transaction, and then refuse to use the topic or ignore its options. They refuse
-        // these commands too. Each shard raises its level by itself.
+        // Probe the feature level first. Older nodes would accept the transaction, but then fail to use the topic or
+        // ignore its options, whereas they reject these commands. Each shard raises its level independently.
         let (probed, probe) = if has_extra {
             (&partitions[..], TopicAction::Tune(extra.tuning))
         } else {
@@ -154,8 +159,8 @@ impl Topic {
             return Err(self.already_exists_error());
         }
 
-        // An interrupted deletion leaves the settings. But another caller may have created the topic anew meanwhile, and
-        // nobody must be told to delete that one.
+        // An interrupted deletion leaves the settings behind. But another client may have recreated the topic in the
+        // meantime, and the error must not advise deleting that new topic.
         match ignore_error(ErrorKind::NotFound, self.read_layout(None).await)? {
             None => Ok(()),
             Some(anew) if anew.id != layout.id => Err(self.already_exists_error()),
@@ -166,25 +171,27 @@ impl Topic {
         }
     }
 
-    /// Creates the topic unless it exists, and returns whether it did. One that exists keeps its options.
+    /// Creates the topic if it doesn't exist, and returns whether it was created. An existing topic keeps its options.
     ///
     /// # Errors
-    /// The others of [`Self::create`].
+    /// Same as [`Self::create`], except for `Conflict`.
     pub async fn create_if_absent(&self, options: TopicOptions) -> Result<bool> {
         ignore_error(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
     }
 
-    /// Sets all options but `partitions`, `groups` and `is_ordered`. Begin with those of [`Self::describe`]. Stored messages keep
-    /// their time to live, and lower limits drop nothing before the next publish.
+    /// Replaces all of the topic's options except `partitions`, `groups` and `is_ordered`. To change only some options,
+    /// start from those returned by [`Self::describe`]. Stored messages keep their time to live, and lowering a limit
+    /// doesn't drop messages until the next publish.
     ///
     /// # Errors
-    /// `NotFound` without the topic. After an error with an unknown outcome, some partitions may have the old options.
+    /// Fails with `NotFound` if the topic doesn't exist. After an error with an unknown outcome, some partitions may
+    /// still have the old options.
     pub async fn configure(&self, options: &TopicOptions) -> Result<()> {
         let limits = options.limits()?;
         let tuning = options.tuning()?;
         let layout = self.read_layout(None).await?;
 
-        // A cluster below level 4 refuses this step. So it comes first, and only if it changes something.
+        // A cluster below level 4 rejects this step, so run it first, and only if the tuning actually changes.
         let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
         let is_tuned = extras.iter().any(|extra| extra.tuning != tuning);
         if is_tuned {
@@ -196,10 +203,11 @@ impl Topic {
             .map_err(|error| partial_failure(error, is_tuned))
     }
 
-    /// Deletes the topic with its messages and groups. Its consumers and subscribers end with `NotFound`.
+    /// Deletes the topic, including its messages and consumer groups. Its consumers and subscribers terminate with
+    /// `NotFound`.
     ///
     /// # Errors
-    /// `NotFound` without the topic. After an error with an unknown outcome, call it again.
+    /// Fails with `NotFound` if the topic doesn't exist. If the outcome is unknown, retry the call.
     pub async fn delete(&self) -> Result<()> {
         let layout = self.read_layout(None).await?;
         for (done, partition) in layout.partitions.iter().enumerate() {
@@ -216,7 +224,7 @@ impl Topic {
             }
             self.client().delete(self.prefix() + SETTINGS).if_revision(layout.revision).await
         };
-        // After a conflict another caller has finished it, unless the same settings are still there.
+        // A conflict means that another client finished the deletion, unless the same settings still exist.
         if ignore_error(ErrorKind::Conflict, deletion.await)?.is_none()
             && ignore_error(ErrorKind::NotFound, self.read_layout(None).await)?.is_some_and(|left| left.id == layout.id)
         {
@@ -228,7 +236,8 @@ impl Topic {
         Ok(())
     }
 
-    /// Each step requires that the head is absent, so that a slow caller deletes nothing of a new topic.
+    /// Deletes the remaining keys of a closed partition. Each batch requires the partition's head to be absent, so that
+    /// a slow caller can't delete keys of a recreated topic.
     async fn delete_keys(&self, partition: &Partition) -> Result<()> {
         let keys = self.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
         let delete = |keys: Vec<KeyEntry>| async move {
@@ -238,7 +247,7 @@ impl Topic {
         keys.map_err(|failed| failed.1).try_for_each_concurrent(CONCURRENT_DELETIONS_MAX, delete).await
     }
 
-    /// Runs an action in all partitions, and returns the number of its changes.
+    /// Runs an action on all partitions concurrently, and returns the total number of changes.
     pub(super) async fn run_on_all_partitions(&self, action: TopicAction) -> Result<u64> {
         let layout = self.read_layout(None).await?;
         let runs = layout.partitions.iter().map(|partition| self.run_and_sweep(partition, layout.id, action.clone()));
@@ -264,7 +273,7 @@ impl Topic {
     }
 }
 
-/// The id and the partitions that the settings of a topic name.
+/// Parses a topic's settings value into the topic's id and partitions. Returns `None` if the value is malformed.
 pub(super) fn parse_settings(topic: &Name, settings: &[u8]) -> Option<(u64, Vec<Partition>)> {
     let (id, count) = str::from_utf8(settings).ok()?.strip_prefix(FORMAT)?.split_once(" partitions=")?;
     Some((u64::from_str_radix(id, 16).ok()?, partitions_of(topic, count.parse().ok()?).ok()?))
@@ -277,7 +286,8 @@ pub(super) fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> 
     (0..count).map(|number| Ok(Partition::new(topic, number)?)).collect()
 }
 
-/// `None` for an error of this kind.
+/// Converts an error of the given `kind` into `Ok(None)`. A successful result is wrapped in `Some`, and other errors
+/// are passed through.
 pub(super) fn ignore_error<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
     result.map(Some).or_else(|error| if error.kind() == kind { Ok(None) } else { Err(error) })
 }

@@ -1,4 +1,4 @@
-//! A message, as its readers get it.
+//! Topic messages as seen by consumers and subscribers.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,32 +11,34 @@ use kv_proto::convert::message_from_value;
 
 use crate::model::{error::Result, value::text};
 
-/// The year 10000 begins here. A publisher may name any time, and few programs can print a later one.
+/// The start of the year 10000, in milliseconds since the Unix epoch. Message timestamps from then on are ignored: a
+/// publisher can supply any time, and few programs can format such dates.
 const TIME_MILLIS_END: u64 = 253_402_300_800_000;
 
-/// A message of a topic.
+/// A message read from a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Its partition, from 0.
+    /// The message's zero-based partition number.
     pub partition: u32,
-    /// Its place in the partition, from 0.
+    /// The message's zero-based position in its partition.
     pub offset: u64,
-    /// The key that chose its partition.
+    /// The key that determined the message's partition, if it has one.
     pub key: Option<Bytes>,
-    /// Its content.
+    /// The message payload.
     pub value: Bytes,
-    /// When it was published, or a delayed one was due, by the publisher's clock.
+    /// The time at which the message was published, according to the publisher's clock. For a delayed message, this is
+    /// the time at which it became due.
     pub time: Option<SystemTime>,
-    /// Of a [dead](super::Group::dead) message: why its last attempt has failed, if its consumer has said so.
+    /// For a [dead](super::Group::dead) message, the reason its last attempt failed, if the consumer gave one.
     pub reason: Option<String>,
     home: Partition,
 }
 
 impl Message {
-    /// Its value as text.
+    /// Returns the message's value as a string.
     ///
     /// # Errors
-    /// `Invalid` if that is no UTF-8.
+    /// Fails with `Invalid` if the value is not valid UTF-8.
     pub fn text(&self) -> Result<&str> {
         text(Some(self.stored_key().as_bytes()), &self.value)
     }
@@ -53,7 +55,8 @@ impl Message {
     }
 }
 
-/// The time of a message; `None` if it has none that can be printed.
+/// Converts a message's timestamp in Unix milliseconds to a `SystemTime`. Returns `None` if the timestamp is unset (0)
+/// or after the year 9999.
 pub(super) fn date_of(time_ms: u64) -> Option<SystemTime> {
     (1..TIME_MILLIS_END).contains(&time_ms).then(|| UNIX_EPOCH + Duration::from_millis(time_ms))
 }

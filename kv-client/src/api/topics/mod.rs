@@ -1,4 +1,4 @@
-//! Topics: publish and subscribe with replay, and queues with groups of consumers.
+//! Topics, which provide publish/subscribe with replay, and work queues with consumer groups.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -16,16 +16,18 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A publish that succeeds is stored once. Each partition keeps the order of its messages. A [`Subscriber`] gets each
-//! message once, or hears that it is gone. A [`Group`] gets each at least once, unless age or a limit drops it.
-//! A service takes its jobs by [`Consume::work`], which runs several at once and outlasts outages.
+//! A successful publish is stored exactly once, and each partition preserves the order of its messages. A
+//! [`Subscriber`] receives each message once, or is notified that the message was dropped. A [`Group`] receives each
+//! message at least once, unless the message expires or is dropped by a limit. To process jobs in a service, use
+//! [`Consume::work`], which runs several jobs concurrently and keeps running through outages.
 //!
-//! An idle subscriber or consumer keeps a wait open at the leader of each partition. Beyond 64,000 waits of one client at
-//! one node, messages come about 1 s late. Beyond 65,536 waits of all clients at one shard, they come up to 13 s late,
-//! while the client retries. A reader that gets no place in that time reports `Overloaded`, and goes on.
+//! An idle subscriber or consumer keeps a long-poll request (a *wait*) open on each partition's leader. If one client
+//! has more than 64,000 waits on one node, messages arrive about 1 s late. If all clients together have more than
+//! 65,536 waits on one shard, the client has to retry, and messages arrive up to 13 s late. A reader whose wait isn't
+//! accepted within that time reports `Overloaded` and continues.
 //!
-//! After a restore, a delivery that was in its last attempt comes once more. If you watch a group's key, the events
-//! have no value.
+//! After a restore, a message that was on its last attempt is delivered once more. Watch events for a group's key don't
+//! include a value.
 
 mod claims;
 mod command_limit;
@@ -69,7 +71,7 @@ use kv_core::{
     types::{self, Key, Value},
 };
 
-#[doc(hidden)] // For the server.
+#[doc(hidden)] // Only for use by kv-server.
 pub use self::layout_cache::LayoutCache;
 pub use self::{
     claims::Claims,
@@ -95,14 +97,16 @@ use crate::model::{
     types::Consistency,
 };
 
-/// Most messages of one publish, one claim or one transaction.
+/// Maximum number of messages in one publish, claim or transaction.
 pub const BATCH_MAX: usize = kv_core::topic::OFFSETS_MAX;
-/// Messages that one reader has under way. Each may have 1 MiB.
+/// Maximum number of concurrent message reads per consumer or subscriber. Each message can be up to 1 MiB.
 const CONCURRENT_READS_MAX: usize = 32;
-/// Partitions whose heads one call holds at once. A forged head takes up to 8 MiB in memory.
+/// Maximum number of partition head records that one call reads concurrently. A forged head can take up to 8 MiB of
+/// memory.
 const CONCURRENT_HEADS_MAX: usize = 4;
 
-/// A topic; made by [`Client::topic`]. Keep it or clone it: it remembers the number of partitions.
+/// A handle to a topic, created by [`Client::topic`]. The handle caches the topic's partition count, so reuse or clone
+/// it instead of creating a new one.
 #[derive(Clone, Debug)]
 pub struct Topic(Arc<Handle>);
 
@@ -111,13 +115,15 @@ struct Handle {
     client: Client,
     name: String,
     layout: Mutex<Option<Arc<Layout>>>,
-    /// Counts the publishes without a key, which go to the partitions in turn.
+    /// Counter that distributes publishes without a key over the partitions round-robin.
     round_robin: AtomicU32,
 }
 
 impl Client {
-    /// The [topic](crate::topics) with this name: 1 to 128 of `A-Z`, `a-z`, `0-9`, `.`, `_` and `-`. Subscribing needs
-    /// the right to read `topics/NAME/`; publishing and consuming need the right to write it.
+    /// Returns a handle to the [topic](crate::topics) with this name. A name consists of 1 to 128 characters from
+    /// `A-Z`, `a-z`, `0-9`, `.`, `_` and `-`.
+    ///
+    /// Subscribing requires read permission for `topics/NAME/`. Publishing and consuming require write permission.
     #[must_use]
     pub fn topic(&self, name: impl Into<String>) -> Topic {
         let round_robin = fastrand::u32(..).into();
@@ -126,7 +132,7 @@ impl Client {
 }
 
 impl Topic {
-    /// Its name.
+    /// Returns the topic's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
@@ -140,7 +146,8 @@ impl Topic {
         format!("{TOPICS}{}/", self.name())
     }
 
-    /// The layout that it has read last. Commands name the topic's id, so an old one does no harm.
+    /// Returns the topic's cached layout, reading it on a cache miss. A stale layout is harmless, because commands
+    /// carry the topic's id and are rejected if it doesn't match.
     async fn layout(&self, deadline: Option<Duration>) -> Result<Arc<Layout>> {
         let known = lock(&self.0.layout).clone();
         if let Some(layout) = known { Ok(layout) } else { Box::pin(self.read_layout(deadline)).await }
@@ -171,7 +178,8 @@ impl Topic {
         self.client().transact(transaction).await?.topic.ok_or_else(unexpected_result)
     }
 
-    /// Runs an action until the queue has deleted all messages that it frees. Returns the number of its changes.
+    /// Runs an action on a partition, then sends sweep commands until the queue has deleted all messages that the
+    /// action freed. Returns the total number of changes.
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
         let mut limiter = command_limit::CommandLimiter::default();
@@ -204,7 +212,8 @@ fn unexpected_result() -> Error {
     Error::not_applied(ErrorKind::Internal, "the result does not fit the command").with_outcome(Outcome::Unknown)
 }
 
-/// The error of a step, as that of a call whose other steps may have changed something.
+/// Converts the error from one step of a multi-step call into the error for the whole call. If other steps may have
+/// taken effect (`has_changed`), the outcome becomes unknown.
 fn partial_failure(error: Error, has_changed: bool) -> Error {
     if !has_changed || error.outcome() == Outcome::Unknown {
         return error;
@@ -213,7 +222,8 @@ fn partial_failure(error: Error, has_changed: bool) -> Error {
         .with_outcome(Outcome::Unknown)
 }
 
-/// A time of a topic, rounded up to milliseconds.
+/// Converts a duration option to a `Ttl`, rounding up to whole milliseconds. `what` names the option in the error for
+/// an out-of-range value.
 fn time_of(what: &str, time: Duration) -> Result<types::Ttl> {
     crate::model::operation::ttl_of(time).map_err(|_| invalid(format!("{what} is between 1 millisecond and 100 years")))
 }

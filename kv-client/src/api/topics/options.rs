@@ -1,4 +1,4 @@
-//! The settings of a topic.
+//! Topic configuration options.
 
 use std::time::Duration;
 
@@ -10,51 +10,57 @@ use kv_core::{
 use super::{invalid, time_of};
 use crate::model::error::Result;
 
-/// The settings of a topic. The limits are those of each partition; `None` stands for no limit.
+/// Configuration options for a topic. Limits apply to each partition separately, and `None` means unlimited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]
 pub struct TopicOptions {
-    /// The number of partitions, 1 to 64. It never changes.
+    /// Number of partitions, from 1 to 64. It can't be changed after the topic is created.
     pub partitions: u32,
-    /// Whether a message is deleted once all groups have settled it.
+    /// Whether the topic is a queue, which deletes each message once all consumer groups have settled it.
     pub is_queue: bool,
-    /// Most messages.
+    /// Maximum number of messages per partition.
     pub max_messages: Option<u64>,
-    /// Most bytes of messages. The default is 1 GiB, since no split can divide a partition.
+    /// Maximum total size of a partition's messages in bytes. The default is 1 GiB, because a partition can't be split
+    /// across shards.
     pub max_bytes: Option<u64>,
-    /// A message is dropped after this time.
+    /// How long a message is retained before it is dropped.
     pub max_age: Option<Duration>,
-    /// A message is dead for a group after so many deliveries; 10 by default.
+    /// Maximum number of times a message is delivered to a group before it becomes dead for that group. The default
+    /// is 10.
     pub max_attempts: Option<u32>,
-    /// The fate of a publish at a limit.
+    /// What happens to a publish when the partition is at one of its limits.
     pub when_full: WhenFull,
-    /// Groups that exist from the start. A group that joins a queue later misses all that the others have settled.
+    /// Consumer groups to create together with the topic. A group that joins a queue later misses the messages that all
+    /// other groups already settled.
     pub groups: Vec<String>,
-    /// The pause after the first [failed](super::Delivery::fail) attempt; 10 seconds by default. It doubles with each
-    /// further one. Another value here or in the following options needs a cluster at level 4.
+    /// The retry delay after a message's first [failed](super::Delivery::fail) attempt, which doubles with each later
+    /// failure. The default is 10 seconds.
+    ///
+    /// Non-default values for this option, `max_backoff`, `dedup_window` or `is_ordered` require cluster feature
+    /// level 4.
     pub min_backoff: Duration,
-    /// The longest such pause; 10 seconds by default.
+    /// The maximum retry delay after a failed attempt. The default is 10 seconds.
     pub max_backoff: Duration,
-    /// The time for which a partition remembers a [deduplication id](super::Publish::id): five minutes by default, and at
-    /// most a day.
+    /// How long a partition retains a [deduplication id](super::Publish::id). The default is five minutes, and the
+    /// maximum is one day.
     pub dedup_window: Duration,
-    /// Whether a group gets the messages of each partition one at a time, in their order. A message that fails then
-    /// holds up its partition until it is done or dead. It never changes.
+    /// Whether each group receives a partition's messages one at a time, in order. A failing message then blocks its
+    /// partition until it is acknowledged or dead. This can't be changed after the topic is created.
     pub is_ordered: bool,
 }
 
-/// The fate of a publish to a partition that is at a limit.
+/// What happens to a publish when the partition is at one of its limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WhenFull {
-    /// It fails with [`ErrorKind::Full`](crate::ErrorKind::Full).
+    /// Reject the publish with [`ErrorKind::Full`](crate::ErrorKind::Full).
     #[default]
     Refuse,
-    /// It pushes the oldest messages out, settled or not.
+    /// Drop the oldest messages to free space, whether or not they are settled.
     DropOldest,
 }
 
-/// One partition that keeps its messages, and refuses more at 1 GiB.
+/// By default, a topic has one partition, retains its messages, and rejects publishes once it holds 1 GiB.
 impl Default for TopicOptions {
     fn default() -> Self {
         let limits = Limits { bytes_max: 1 << 30, attempts_max: 10, ..Limits::default() };
@@ -63,7 +69,8 @@ impl Default for TopicOptions {
 }
 
 impl TopicOptions {
-    /// The defaults, for a topic that deletes each message once all groups have settled it.
+    /// Returns the default options for a queue: a topic that deletes each message once all consumer groups have settled
+    /// it.
     pub fn queue() -> Self {
         Self { is_queue: true, ..Self::default() }
     }
@@ -73,53 +80,54 @@ impl TopicOptions {
         Self { partitions, ..self }
     }
 
-    /// Limits the messages of each partition.
+    /// Sets the maximum number of messages per partition.
     pub fn max_messages(self, messages: u64) -> Self {
         Self { max_messages: Some(messages), ..self }
     }
 
-    /// Limits the bytes of each partition.
+    /// Sets the maximum total size of each partition's messages in bytes.
     pub fn max_bytes(self, bytes: u64) -> Self {
         Self { max_bytes: Some(bytes), ..self }
     }
 
-    /// Drops each message after this time.
+    /// Sets how long a message is retained before it is dropped.
     pub fn max_age(self, age: Duration) -> Self {
         Self { max_age: Some(age), ..self }
     }
 
-    /// Limits the deliveries of a message to one group.
+    /// Sets the maximum number of times a message is delivered to each consumer group.
     pub fn max_attempts(self, attempts: u32) -> Self {
         Self { max_attempts: Some(attempts), ..self }
     }
 
-    /// Sets the fate of a publish at a limit.
+    /// Sets what happens to a publish when the partition is at one of its limits.
     pub fn when_full(self, when_full: WhenFull) -> Self {
         Self { when_full, ..self }
     }
 
-    /// Adds a group that exists from the start.
+    /// Adds a consumer group to create together with the topic.
     pub fn group(mut self, name: impl Into<String>) -> Self {
         self.groups.push(name.into());
         self
     }
 
-    /// Adds several such groups.
+    /// Adds several consumer groups to create together with the topic.
     pub fn groups(self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         names.into_iter().fold(self, Self::group)
     }
 
-    /// Sets the pause after a failed attempt: `min` at first, and twice as long each time up to `max`.
+    /// Sets the exponential backoff for failed messages. The retry delay starts at `min` and doubles with each failure,
+    /// up to `max`.
     pub fn backoff(self, min: Duration, max: Duration) -> Self {
         Self { min_backoff: min, max_backoff: max, ..self }
     }
 
-    /// Sets the time for which a deduplication id is remembered.
+    /// Sets how long a partition retains a deduplication id.
     pub fn dedup_window(self, window: Duration) -> Self {
         Self { dedup_window: window, ..self }
     }
 
-    /// Gives each group the messages of a partition one at a time, in their order.
+    /// Makes the topic ordered, so that each group receives a partition's messages one at a time, in order.
     pub fn ordered(self) -> Self {
         Self { is_ordered: true, ..self }
     }

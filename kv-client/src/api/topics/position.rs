@@ -1,4 +1,4 @@
-//! The place of a subscriber in a topic.
+//! Positions in a topic, from which a subscriber can start or resume.
 
 use std::{fmt, str::FromStr, time::SystemTime};
 
@@ -10,7 +10,7 @@ use crate::{
     text,
 };
 
-/// The place of a subscriber in all partitions. Store its text, to go on from there later.
+/// A subscriber's position in every partition of a topic. Store its string form to resume from the same position later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
     pub(super) topic_id: u64,
@@ -18,47 +18,49 @@ pub struct Position {
 }
 
 impl Position {
-    /// A position from its parts. A subscriber checks them when it begins.
-    #[doc(hidden)] // For the server.
+    /// Creates a position from a topic id and one cursor per partition. The values are validated when a subscriber
+    /// starts from the position.
+    #[doc(hidden)] // Only for use by kv-server.
     #[must_use]
     pub fn new(topic_id: u64, cursors: Vec<Cursor>) -> Self {
         Self { topic_id, cursors }
     }
 
-    /// The id of the topic. A topic that is created anew gets another one.
+    /// Returns the id of the topic that this position refers to. A topic gets a new id when it is recreated.
     #[must_use]
     pub fn topic_id(&self) -> u64 {
         self.topic_id
     }
 
-    /// The place in each partition, in the order of their numbers.
+    /// Returns the cursor for each partition, indexed by partition number.
     #[must_use]
     pub fn cursors(&self) -> &[Cursor] {
         &self.cursors
     }
 }
 
-/// The place at which a subscriber begins, or to which a group is rewound. It parses from `start`, `now`, `offset:17`,
-/// `last:50`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the text of a position.
+/// Where a subscriber starts reading, or where a consumer group is moved to. It can be parsed from `start`, `now`,
+/// `offset:17`, `last:50`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the string form of a position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// The first message of each partition.
+    /// Start at the first message of each partition.
     Oldest,
-    /// The next message that is published.
+    /// Start at the next message to be published.
     #[default]
     Now,
-    /// The first message that an earlier subscriber has not got.
+    /// Resume from an earlier subscriber's position, at the first message that it didn't receive.
     At(Position),
-    /// This offset in each partition, or the end of a partition that has not reached it.
+    /// Start at this offset in each partition, or at the end of a partition that hasn't reached it yet.
     Offset(u64),
-    /// The first message from this time on. The times are those of the publishers' clocks, so the place is approximate.
+    /// Start at the first message with a timestamp at or after this time. Timestamps come from the publishers' clocks,
+    /// so the position is approximate.
     ///
-    /// A delayed message is dated with the time at which it was due, even if an outage made it late. This start finds
-    /// every message dated from then on, so older delayed messages may come too. The search reads up to one earlier
-    /// message for each delay or retry that the partition has ever had.
+    /// A delayed message's timestamp is the time at which it was due, even if an outage made it late. Every message
+    /// with a timestamp from this time onwards is included, so some older delayed messages may be included too. The
+    /// search reads up to one earlier message for each delay or retry that the partition has ever had.
     Time(SystemTime),
-    /// The last so many stored messages of each partition, or all of a partition that has fewer.
+    /// Start at the last N stored messages of each partition, or at the first message of a partition that has fewer.
     Last(u64),
 }
 

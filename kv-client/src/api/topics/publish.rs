@@ -1,4 +1,5 @@
-//! Publishing, and the part of a transaction that is on a topic. A plain publish is a transaction with only that part.
+//! Publishing, and the topic step of a transaction. A standalone publish is a transaction that consists of only that
+//! step.
 
 use std::{
     any::Any,
@@ -29,7 +30,7 @@ use crate::{
     },
 };
 
-/// A publish; made by [`Topic::publish`] and [`Topic::publish_batch`].
+/// A publish request, created by [`Topic::publish`] or [`Topic::publish_batch`].
 #[derive(Clone)]
 #[must_use = "nothing is published until it is awaited"]
 pub struct Publish {
@@ -47,45 +48,50 @@ impl fmt::Debug for Publish {
     }
 }
 
-/// The way in which a publish finds its partition.
+/// How a publish chooses its partition.
 #[derive(Clone, Copy, Debug)]
 enum Route {
     ByKey,
-    /// By this number, but by its key if the topic is ordered.
+    /// Choose the partition by this number, modulo the partition count. An ordered topic routes by message key instead.
     Spread(u32),
     Fixed(u32),
 }
 
 impl Topic {
-    /// Publishes a message of up to 1 MiB, less its key and 16 bytes. The client's own retries store it once; another
-    /// call after an unknown outcome may store it again, unless both have one [id](Publish::id).
+    /// Publishes a message. The value can be up to 1 MiB, minus the size of the key and 16 bytes.
     ///
-    /// A message without a key goes to any partition that has room.
+    /// The client's automatic retries never store the message twice. Publishing again after an unknown outcome can
+    /// store a duplicate, unless both calls use the same deduplication [id](Publish::id).
+    ///
+    /// A message without a key goes to any partition that isn't full.
     ///
     /// # Errors
-    /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Full` if it is at one of its limits. Other errors are the
+    /// same as for a put.
     pub fn publish(&self, value: impl IntoValue) -> Publish {
         self.publish_batch([value])
     }
 
-    /// Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none.
+    /// Publishes 1 to 128 messages, totalling at most 2 MiB, to one partition. The batch is atomic: either all messages
+    /// are stored, in order, or none is.
     pub fn publish_batch(&self, values: impl IntoIterator<Item = impl IntoValue>) -> Publish {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let messages = values.into_iter().map(|value| TopicMessage { value: value.into(), key: Bytes::new(), time_ms });
-        // One too many is enough for a refusal.
+        // One message over the limit is enough to get the batch rejected.
         let messages = messages.take(BATCH_MAX + 1).collect();
         Publish { topic: self.clone(), messages, delay: None, id: None, deadline: None, route: Route::ByKey }
     }
 
-    /// Reads the topic's settings, and returns the partition that each of these publishes would go to.
-    #[doc(hidden)] // For the server.
+    /// Reads the topic's settings, and returns the partition number that each of `publishes` would be routed to.
+    #[doc(hidden)] // Only for use by kv-server.
     pub async fn partitions_for(&self, publishes: &[Publish], deadline: Duration) -> Result<Vec<u32>> {
         let layout = self.read_layout(Some(deadline)).await?;
         let may_spread = self.may_spread(&layout, publishes, Some(deadline)).await?;
         publishes.iter().map(|publish| Ok(publish.partition(&layout, may_spread, &[])?.name().1)).collect()
     }
 
-    /// Whether the topic is unordered. That costs a read, so it is `false` wherever it makes no difference.
+    /// Returns whether `Route::Spread` may be honoured, which is the case if the topic is unordered. Checking costs a
+    /// read, so this returns `false` without checking if the result wouldn't affect the routing of `publishes`.
     async fn may_spread(&self, layout: &Layout, publishes: &[Publish], deadline: Option<Duration>) -> Result<bool> {
         if layout.partitions.len() == 1 || !publishes.iter().any(|publish| matches!(publish.route, Route::Spread(_))) {
             return Ok(false);
@@ -96,59 +102,62 @@ impl Topic {
 }
 
 impl Publish {
-    /// Sets the key. Messages with one key go to one partition; those without take turns, and pass over a
-    /// partition that is full. An empty key is none.
+    /// Sets the message key. Messages with the same key go to the same partition. Messages without a key are
+    /// distributed round-robin, skipping full partitions. An empty key counts as no key.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         let key = Bytes::copy_from_slice(key.as_ref());
         self.messages.iter_mut().for_each(|message| message.key = key.clone());
         self
     }
 
-    /// Lets nobody get the messages before this time has passed, 1 millisecond to 100 years. They get their offsets when
-    /// they are due, and count for the topic's limits from now on. Each must fit into 1 MiB less its key and 80 bytes.
+    /// Delays delivery of the messages by `delay`, from 1 millisecond to 100 years. Zero means no delay. Delayed
+    /// messages count towards the topic's limits immediately, but are only assigned offsets when they become due. Each
+    /// can be up to 1 MiB, minus the size of its key and 80 bytes.
     ///
-    /// This needs a cluster at level 4. Zero stands for no delay.
+    /// Requires cluster feature level 4.
     pub fn delay(self, delay: Duration) -> Self {
         Self { delay: (!delay.is_zero()).then_some(delay), ..self }
     }
 
-    /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [window](super::TopicOptions::dedup_window), a further
-    /// publish with this id and the same key stores nothing, whatever its messages are, and gets the first result.
+    /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [deduplication
+    /// window](super::TopicOptions::dedup_window), another publish with the same id and key stores nothing, regardless
+    /// of its messages, and returns the result of the first publish.
     ///
-    /// A duplicate gets that result even if the topic is full by then.
+    /// A duplicate returns that result even if the topic has since become full.
     ///
-    /// This needs a cluster at level 4.
+    /// Requires cluster feature level 4.
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {
         Self { id: Some(Bytes::copy_from_slice(id.as_ref())), ..self }
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this publish.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Lets this number choose the partition in place of the key, unless the topic is ordered.
-    #[doc(hidden)] // For the server.
+    /// Chooses the partition by `number` (modulo the partition count) instead of by the message key, unless the topic
+    /// is ordered.
+    #[doc(hidden)] // Only for use by kv-server.
     pub fn spread(self, number: u32) -> Self {
         Self { route: Route::Spread(number), ..self }
     }
 
-    /// Sets the partition, whatever the keys are.
-    #[doc(hidden)] // For the server.
+    /// Sends the messages to partition `number`, regardless of their keys.
+    #[doc(hidden)] // Only for use by kv-server.
     pub fn in_partition(self, number: u32) -> Self {
         Self { route: Route::Fixed(number), ..self }
     }
 
-    /// Appends the messages of another publish, with their keys.
-    #[doc(hidden)] // For the server.
+    /// Appends the messages of `other` to this publish, preserving their keys.
+    #[doc(hidden)] // Only for use by kv-server.
     pub fn and(mut self, other: Self) -> Self {
         self.messages.extend(other.messages);
         self
     }
 
-    /// Reads the window of deduplication of the partition that the publish would go to.
-    #[doc(hidden)] // For the server.
+    /// Reads the deduplication window of the partition that this publish would be routed to.
+    #[doc(hidden)] // Only for use by kv-server.
     pub async fn dedup_window(&self) -> Result<Duration> {
         let layout = self.topic.read_layout(None).await?;
         let may_spread = self.topic.may_spread(&layout, slice::from_ref(self), None).await?;
@@ -176,14 +185,18 @@ impl Publish {
         };
         let messages = self.messages.iter().map(stored).collect::<std::result::Result<_, _>>()?;
 
-        // A plain publish also works in a cluster below level 4.
+        // Use `Append` for a plain publish, because it also works below level 4.
         Ok(match (delay, self.id.clone()) {
             (None, None) => TopicAction::Append(messages),
             (delay, id) => TopicAction::Publish(Publishing { messages, delay, id }),
         })
     }
 
-    /// Only the partition that has stored a publish knows its id, so a repetition must go to the same one.
+    /// Chooses the partition for this publish: by an explicit route, then by message key, then by deduplication id, and
+    /// otherwise round-robin, skipping the partitions in `full`.
+    ///
+    /// A deduplication id is only recorded in the partition that stored the publish, so a duplicate must be routed to
+    /// the same partition.
     fn partition<'a>(&self, layout: &'a Layout, may_spread: bool, full: &[Partition]) -> Result<&'a Partition> {
         let at = |number: u64| &layout.partitions[(number % layout.partitions.len() as u64) as usize];
         match self.route {
@@ -220,10 +233,10 @@ impl IntoFuture for Publish {
     }
 }
 
-/// The part of a transaction that is on a topic.
+/// The part of a transaction that operates on a topic: a publish, or a command for a specific partition.
 #[derive(Clone, Debug)]
 pub(super) enum TopicPart {
-    /// Its partition is chosen when the transaction runs.
+    /// A publish, whose partition is chosen when the transaction is executed.
     Publish(Publish),
     Command(Topic, TopicCommand),
 }
@@ -275,7 +288,7 @@ impl TopicStep for TopicPart {
 
             match refusal {
                 Refusal::Again if Instant::now() < deadline => Ok(()),
-                // A publisher goes on with a topic that was created anew.
+                // If the topic was recreated, retry the publish on the new topic.
                 Refusal::NoTopic if self.command(full, deadline).await?.topic_id != command.topic_id => Ok(()),
                 Refusal::NoTopic if matches!(command.action, TopicAction::Ack(..) | TopicAction::Fail(..)) => {
                     Err(topic.foreign_delivery())

@@ -1,4 +1,4 @@
-//! Empties a topic, and keeps its options and its groups.
+//! Purging a topic, which deletes its messages but keeps its options and consumer groups.
 
 use futures_util::{TryStreamExt, future::join_all};
 use kv_core::topic::{KeyKind, Partition, Slot, TopicAction, TopicResult};
@@ -7,14 +7,15 @@ use super::{BATCH_MAX, Topic, command_limit::CommandLimiter, partial_failure, un
 use crate::model::error::Result;
 
 impl Topic {
-    /// Deletes the messages that the topic has now, also delayed, pending and dead ones, and returns their number.
-    /// Messages that are published meanwhile stay, as do delayed ones that become due meanwhile.
+    /// Deletes all messages currently in the topic, including delayed, pending and dead ones, and returns how many were
+    /// deleted. Messages that are published or become due during the purge are kept.
     ///
-    /// An ordered partition still waits until its running job ends, or until that job's visibility time does. Such a job
-    /// counts as pending until the group's next claim.
+    /// An ordered partition remains blocked until its running job finishes or that job's visibility timeout expires.
+    /// The job counts as pending until the group's next claim.
     ///
     /// # Errors
-    /// `NotFound` without the topic; `Invalid` below level 4. After an error with an unknown outcome, call it again.
+    /// Fails with `NotFound` if the topic doesn't exist, or `Invalid` if the cluster is below feature level 4. If the
+    /// outcome is unknown, retry the call.
     pub async fn purge(&self) -> Result<u64> {
         let layout = self.read_layout(None).await?;
         let mut purges = Vec::new();
@@ -31,20 +32,21 @@ impl Topic {
     }
 }
 
-/// The purge of one partition.
+/// The state of one partition's purge while it is in progress.
 struct Purge<'a> {
     topic: &'a Topic,
     partition: &'a Partition,
     topic_id: u64,
-    /// The first offset, and the first number of a timer, that have come after its beginning.
+    /// The partition's next offset when the purge started. Only messages before this offset are deleted. `timers_end`
+    /// is the equivalent bound for timer numbers.
     end: u64,
     timers_end: u64,
     deleted: u64,
 }
 
 impl Purge<'_> {
-    /// While consumers go on, a retry circles from its group to a timer, a return queue, and the group again. So the purge
-    /// goes round until it finds nothing.
+    /// Purges the partition, repeating until a pass deletes nothing. One pass isn't enough, because while consumers are
+    /// running, a retry cycles from its group's record to a timer, to a return queue and back to the group.
     async fn run(&mut self) -> Result<()> {
         self.delete_stored().await?;
         loop {
@@ -68,7 +70,9 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// The shard spares the retries of newer messages. Newer delayed messages show by their numbers.
+    /// Returns the timer or return queue slot that `key` refers to, if the purge should cancel it. Delayed messages
+    /// published after the purge started are recognized by their timer numbers and skipped. The shard itself skips the
+    /// retries of newer messages.
     fn slot_to_cancel(&self, key: &[u8]) -> Option<Slot> {
         match Partition::of_key(key)?.1 {
             KeyKind::Slot(Slot::Timer { number, bytes: 1.. }) if number >= self.timers_end => None,
@@ -85,7 +89,8 @@ impl Purge<'_> {
         Ok(())
     }
 
-    /// Returns whether the same command might delete more.
+    /// Sends one purge or cancel command and counts the deleted messages. Returns whether repeating the command might
+    /// delete more.
     async fn send(&mut self, action: TopicAction) -> Result<bool> {
         let result = self.topic.run(self.partition, self.topic_id, action).await?;
         let TopicResult::Done { count, needs_sweep } = result else { return Err(unexpected_result()) };

@@ -1,4 +1,4 @@
-//! The errors for the refusals of a partition.
+//! Errors for topic commands that a partition rejected.
 
 use kv_core::{refusal::Refusal, topic::TopicCommand};
 
@@ -9,13 +9,14 @@ use crate::model::{
 };
 
 impl Topic {
-    /// The error for a refusal. After a deletion the next call looks for a new topic of this name.
+    /// Converts a partition's rejection into an error. If the topic was deleted, also clears the cached layout, so that
+    /// the next call can find a recreated topic with the same name.
     pub(super) fn refusal_error(&self, refusal: Refusal) -> Error {
         lock(&self.0.layout).take_if(|_| refusal == Refusal::NoTopic);
         Error::of_refusal(refusal, self.name())
     }
 
-    /// The error for a verdict on a delivery that has the id of another topic.
+    /// Builds the error for an attempt to settle a delivery whose topic id doesn't match this topic.
     pub(super) fn foreign_delivery(&self) -> Error {
         let name = self.name();
         let message =
@@ -23,7 +24,8 @@ impl Topic {
         Error::not_applied(ErrorKind::NotFound, message)
     }
 
-    /// The error for a full partition, with the group that keeps most of its messages.
+    /// Builds a detailed `Full` error for a partition, which names the likely cause, such as the group with the largest
+    /// backlog. Returns `None` if the partition's status can't be read.
     pub(super) async fn partition_full_error(&self, command: &TopicCommand) -> Option<Error> {
         let head = self.head(&command.partition, command.topic_id).await.ok()?;
         let extra = self.extra(&command.partition, command.topic_id).await.ok()?;

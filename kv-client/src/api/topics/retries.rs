@@ -1,6 +1,8 @@
-//! Cancels the retries that a group no longer needs. A shard can't list its timers, so the client finds them by a scan.
+//! Cancels retries that a consumer group no longer needs. A shard can't enumerate its timers, so the client finds them
+//! with a scan.
 //!
-//! If that is cut short, no message is lost: a retry that stays only keeps its message until its pause has ended.
+//! No message is lost if the cancellation is interrupted: a leftover retry only retains its message until its delay
+//! expires.
 
 use std::future::ready;
 
@@ -18,7 +20,8 @@ use crate::model::{
 };
 
 impl Topic {
-    /// They would keep their messages in a queue, after all other groups have settled those.
+    /// Cancels the retries of consumer groups that were removed. Otherwise, those retries would keep their messages in
+    /// a queue after all other groups have settled them.
     pub(super) async fn cancel_retries_of_removed_groups(&self) -> Result<()> {
         let layout = self.layout(None).await?;
         for partition in &layout.partitions {
@@ -28,7 +31,7 @@ impl Topic {
                 continue;
             }
 
-            // An id from the counter on is that of a newer group.
+            // An id at or above the counter belongs to a group that was added after `extra` was read.
             let is_orphan = |_, retry: Retry| {
                 retry.group_id < extra.counter
                     && extra.groups.iter().all(|group| group.returns.group_id != retry.group_id)
@@ -38,8 +41,9 @@ impl Topic {
         Ok(())
     }
 
-    /// Cancels the chosen retries of a partition, and returns their number. The shard must [list](Self::lists_retries)
-    /// their messages, or it would delete those although other groups need them.
+    /// Cancels the retries in a partition that match `is_chosen`, and returns how many were cancelled. Only call this
+    /// if the shard [lists](Self::lists_retries) messages that are waiting for a retry. Otherwise it would delete
+    /// messages that other groups still need.
     pub(super) async fn cancel_retries(
         &self,
         partition: &Partition,
@@ -63,17 +67,19 @@ impl Topic {
         Ok(cancelled)
     }
 
-    /// Whether the partition's shard is known to have level 5.
+    /// Returns whether the partition's shard is known to be at feature level 5 or above, where messages that are
+    /// waiting for a retry stay in the partition's offset list.
     pub(super) async fn lists_retries(&self, partition: &Partition) -> Result<bool> {
-        // In the middle of an upgrade, the check would wait for the level until its deadline.
+        // Check the cluster's level first. During an upgrade, the probe would block until its deadline, waiting for the
+        // level to rise.
         if self.client().backend.level().await? < Level::LISTED_RETRIES {
             return Ok(false);
         }
         Ok(ignore_error(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
     }
 
-    /// Fails with `Invalid` if the partition's shard lacks this level, 4 or 5. It sends a command of that level which names
-    /// no topic, and so changes nothing.
+    /// Checks that the partition's shard supports feature `level`, which must be 4 or 5, and fails with `Invalid` if it
+    /// doesn't. The check sends a command of that level with a random topic id, so it has no effect.
     pub(super) async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
         let action =
             if level < Level::LISTED_RETRIES { TopicAction::Purge(0) } else { TopicAction::Skip(name_of("probe")?, 0) };
@@ -81,7 +87,8 @@ impl Topic {
     }
 }
 
-/// The timer in an entry, if it is one of this topic. A shard does nothing with any other.
+/// Decodes a scanned entry as a timer and its slot. Returns `None` unless the entry is a timer of topic `topic_id`,
+/// because shards ignore all other timers.
 pub(super) fn timer_of(entry: &KeyEntry, topic_id: u64) -> Option<(Slot, Timer)> {
     let (_, KeyKind::Slot(slot)) = Partition::of_key(&entry.key)? else { return None };
     let value = Value::new(entry.value.clone()).ok()?;

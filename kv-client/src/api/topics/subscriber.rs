@@ -1,9 +1,9 @@
-//! Subscribers: each reads the head of a partition, then its next messages, and waits when there are none. The cluster
-//! keeps nothing for them.
+//! Subscribers. A subscriber reads a partition's head record, then fetches the next messages, and waits when there are
+//! none. The cluster stores no state for subscribers.
 //!
-//! Invariant: a batch is given out only after a later read has shown the same topic, and the same last message. So a
-//! subscriber notices that offsets were given again, after a deletion or a restore. If a wait brings the messages, the
-//! leader has checked both in the state from which it took them.
+//! Invariant: a batch is only yielded after a later read confirms that the topic id and the last received message are
+//! unchanged. This lets a subscriber detect that offsets were reused after a deletion or a restore. If the messages
+//! arrive in the response to a wait, the leader already made both checks on the state that it read them from.
 
 use std::{
     collections::VecDeque,
@@ -37,10 +37,11 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// A batch has about so many bytes by the average of the partition, and ends at twice as many.
+/// Target size of a subscriber's batch in bytes. The message count is estimated from the partition's average message
+/// size, and the batch is cut off at twice the target.
 const BATCH_BYTES: u64 = 1024 * 1024;
 
-/// The start of a subscriber; made by [`Topic::subscribe`].
+/// A builder for a subscriber, created by [`Topic::subscribe`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is awaited"]
 pub struct Subscribe {
@@ -48,32 +49,35 @@ pub struct Subscribe {
     start: Start,
 }
 
-/// An item of a [`Subscriber`].
+/// An item yielded by a [`Subscriber`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Received {
-    /// The next message of its partition.
+    /// The next message from one of the topic's partitions.
     Message(Message),
-    /// The next messages of a partition are gone: age or a limit has dropped them, or all groups of a queue have settled them.
+    /// Messages were skipped because they no longer exist. They expired, were dropped by a limit, or were deleted from
+    /// a queue after all groups settled them.
     Dropped {
-        /// The partition.
+        /// The partition that the missing messages belonged to.
         partition: u32,
-        /// Their number.
+        /// Number of messages that were skipped.
         count: u64,
     },
 }
 
 impl Topic {
-    /// Follows all messages from now on, each once, and those of a partition in their order.
+    /// Subscribes to all messages published from now on. Each message is received once, in order within its partition.
     ///
     /// # Errors
-    /// `NotFound` without the topic; `HistoryLost` for a position from before a deletion or a restore.
+    /// Fails with `NotFound` if the topic doesn't exist, or `HistoryLost` if the start position predates a deletion or
+    /// restore of the topic.
     pub fn subscribe(&self) -> Subscribe {
         Subscribe { topic: self.clone(), start: Start::Now }
     }
 }
 
 impl Subscribe {
-    /// Begins elsewhere: at [`Start::Oldest`], an offset, a time, the last messages, or a [`Position`].
+    /// Sets where the subscriber starts: at [`Start::Oldest`], an offset, a time, the last N messages, or a saved
+    /// [`Position`].
     pub fn from(self, start: impl Into<Start>) -> Self {
         Self { start: start.into(), ..self }
     }
@@ -129,14 +133,14 @@ struct PartitionReader {
     scheduler: PartitionScheduler,
 }
 
-/// The next stored offsets of a partition.
+/// The offsets of the next stored messages in a partition.
 struct StoredOffsets {
     offsets: Vec<u64>,
-    /// The number of all messages that the head does not name, if that was read.
+    /// Number of stored messages that the partition's head record doesn't list, or 0 if that count wasn't fetched.
     outside_head: u64,
 }
 
-/// An item, with the cursor behind it.
+/// A subscriber's item, paired with the partition cursor just after it.
 type Item = (Received, Cursor);
 
 impl BatchReader for PartitionReader {
@@ -162,7 +166,8 @@ impl BatchReader for PartitionReader {
 }
 
 impl PartitionReader {
-    /// The place of a start in one partition, and the span of the offsets that its head names.
+    /// Resolves `start` to a cursor in partition `number`. Also returns the range of offsets listed in the partition's
+    /// head record.
     async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, Range<u64>)> {
         let head = self.checked_head(number).await?;
         let stored = head.stored.first().unwrap_or(head.next).min(head.next)..head.next;
@@ -176,14 +181,15 @@ impl PartitionReader {
         Ok((self.cursor_before(number, next).await?, stored))
     }
 
-    /// The place before an offset.
+    /// Returns a cursor positioned just before offset `next`, including the hash of the preceding message if it still
+    /// exists.
     async fn cursor_before(&self, number: usize, next: u64) -> Result<Cursor> {
         let Some(last) = next.checked_sub(1) else { return Ok(Cursor::default()) };
         let message = self.topic.read(&self.layout.partitions[number].message(last), None).await?;
         Ok(message.map_or(Cursor { next, last_hash: 0 }, |message| Cursor::behind(last, &message)))
     }
 
-    /// The first stored offset whose message is not older than this time.
+    /// Returns the offset of the first stored message with a timestamp at or after `time`.
     async fn first_since(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
         let mut first = self.bisect(partition, head, time).await?;
         let timers = self.topic.extra(partition, self.layout.id).await?.timers_created_max();
@@ -191,9 +197,10 @@ impl PartitionReader {
             return Ok(first);
         }
 
-        // A delayed message that came late, as after an outage, is dated before the messages that precede it. Only an
-        // older message without a delay proves that all before it are older too. Nothing marks a message as delayed, but
-        // among more messages than there were timers, one is not.
+        // A delayed message that fired late, for example after an outage, has an earlier timestamp than the messages
+        // before it. Only an older message that wasn't delayed proves that all messages before it are older too.
+        // Delayed messages aren't marked, but once we have seen more older messages than there were timers, at least
+        // one of them wasn't delayed.
         let mut earlier = self.topic.scan(partition, 0..first).reverse().stream();
         let mut older = 0;
         while older <= timers
@@ -209,8 +216,9 @@ impl PartitionReader {
         Ok(first)
     }
 
-    /// The same if the head names all messages, and their times ascend. A message that is gone by now, or has no time,
-    /// counts as older.
+    /// Binary searches for the first stored message with a timestamp at or after `time`, and returns its offset.
+    /// Assumes that the head record lists all messages and that their timestamps ascend. A message that was deleted or
+    /// has no timestamp counts as older.
     async fn bisect(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
         let mut open = 0..head.next;
         while !open.is_empty() {
@@ -230,7 +238,7 @@ impl PartitionReader {
         Ok(head.stored.from(open.start).next().unwrap_or(head.next))
     }
 
-    /// The first `count` stored offsets from `next` on, or all if there are fewer.
+    /// Returns the offsets of up to `count` stored messages, starting at offset `next`.
     async fn stored_from(&self, partition: &Partition, head: &Head, next: u64, count: usize) -> Result<StoredOffsets> {
         let named: Vec<_> = head.stored.from(next).take(count).collect();
         let has_gap = !named.iter().copied().eq((next..head.next).take(count));
@@ -239,8 +247,8 @@ impl PartitionReader {
             return Ok(StoredOffsets { offsets: named, outside_head: 0 });
         }
 
-        // The gaps may hold messages that wait for retries. Their offsets move between the head and other records while
-        // those are read, but their keys stay.
+        // The gaps may contain messages that are waiting for retries. Their offsets can move between the head and other
+        // records while we read those, but their keys are stable, so scan the keys.
         let mut entries = self.topic.scan(partition, next..head.next).keys_only().stream();
         let mut offsets = Vec::new();
         while offsets.len() < count
@@ -251,14 +259,15 @@ impl PartitionReader {
         Ok(StoredOffsets { offsets, outside_head: extra.parked.count })
     }
 
-    /// The next items of a partition, and the offset at which it ends.
+    /// Reads the next batch of items from partition `number`. Also returns the partition's end offset.
     async fn batch(&self, number: usize) -> Result<(Vec<Item>, u64)> {
         let topic = &self.topic;
         let partition = &self.layout.partitions[number];
         let mut next = self.cursors[number].next;
         let head = topic.head(partition, self.layout.id).await?;
 
-        // The size of an average message decides how many fit into a batch. One more offset shows where the next begins.
+        // The average message size determines how many messages fit in a batch. One extra offset shows where the next
+        // batch starts.
         let stored = self.stored_from(partition, &head, next, BATCH_MAX + 1).await?;
         let average = head.bytes / (head.stored.count() + stored.outside_head).max(1);
         let batch_bytes = topic.client().backend.read_ahead_bytes().clamp(1, BATCH_BYTES);
@@ -293,7 +302,8 @@ impl PartitionReader {
         Ok((items, self.checked_head(number).await?.next))
     }
 
-    /// The same from the messages that a wait has brought.
+    /// Builds a batch from the messages that arrived in the response to a wait. Also returns the offset after the last
+    /// message.
     fn batch_of(&self, number: usize, messages: &[Entry]) -> (Vec<Item>, u64) {
         let partition = &self.layout.partitions[number];
         let next = self.cursors[number].next;
@@ -302,7 +312,8 @@ impl PartitionReader {
         (items.collect(), end)
     }
 
-    /// The head of a partition, if that still has the history which its cursor is from.
+    /// Reads the head record of partition `number`, and checks that the subscriber's cursor still matches the
+    /// partition's history. Fails with `HistoryLost` if it doesn't.
     async fn checked_head(&self, number: usize) -> Result<Head> {
         let partition = &self.layout.partitions[number];
         let cursor = self.cursors[number];
@@ -327,9 +338,10 @@ fn history_lost(topic: &Topic) -> Error {
     Error::not_applied(ErrorKind::HistoryLost, message)
 }
 
-/// The messages of a topic, as a [`Stream`]; made by [`Topic::subscribe`].
+/// A [`Stream`] of a topic's messages, created by [`Topic::subscribe`].
 ///
-/// It goes on after an error that may pass, such as a long outage. It ends after any other, as when the topic is deleted.
+/// The stream continues after a transient error, such as a long outage. It terminates after any other error, for
+/// example if the topic is deleted.
 #[must_use = "nothing is read until the stream is"]
 pub struct Subscriber {
     batches: BoxStream<'static, Result<Vec<Item>>>,
@@ -339,19 +351,20 @@ pub struct Subscriber {
 }
 
 impl Subscriber {
-    /// Waits for the next item. None is lost if the future is dropped.
+    /// Waits for the next item. This is cancel safe: no item is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<Result<Received>> {
         StreamExt::next(self).await
     }
 
-    /// The position behind the last item that it has given out.
+    /// Returns the position just after the last item that the subscriber yielded.
     #[must_use]
     pub fn position(&self) -> &Position {
         &self.position
     }
 
-    /// For each partition, the offsets from its first message to its end, as they were at the subscriber's start.
-    #[doc(hidden)] // For the server.
+    /// Returns each partition's offset range, from its first stored message to its end, as of the time the subscriber
+    /// started.
+    #[doc(hidden)] // Only for use by kv-server.
     #[must_use]
     pub fn stored_at_start(&self) -> &[Range<u64>] {
         &self.stored_at_start

@@ -1,9 +1,11 @@
-//! [`Client::transaction`](crate::Client::transaction): a closure reads and writes, and one request commits the result.
+//! Interactive transactions ([`Client::transaction`](crate::Client::transaction)): a closure reads and writes keys, and
+//! a single request commits the result.
 //!
-//! Writes wait in the client. The commit requires every key that was read at the revision that the closure saw. So the
-//! transaction takes effect as if it ran at the moment of its commit.
+//! Concurrency control is optimistic. Writes are buffered in the client, and the commit requires every key that was
+//! read to still be at the revision that the closure read. So the transaction takes effect as if it ran at the moment
+//! of its commit.
 //!
-//! Invariant: only a conflict starts another round, because it proves that the commit had no effect.
+//! Invariant: the closure is only rerun after a conflict, because a conflict proves that the commit had no effect.
 
 use std::{
     collections::BTreeMap,
@@ -44,8 +46,9 @@ use crate::{
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A transaction that a closure decides; made by [`Client::transaction`](crate::Client::transaction) and
-/// [`Client::try_transaction`](crate::Client::try_transaction). `T` is the type of its result, and `E` that of its error.
+/// An interactive transaction whose reads and writes are made by a closure, created by
+/// [`Client::transaction`](crate::Client::transaction) or [`Client::try_transaction`](crate::Client::try_transaction).
+/// `T` is the result type and `E` is the error type.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Interactive<'a, T, E = Error> {
     backend: Backend,
@@ -60,10 +63,12 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         Self { backend, body, deadline: None }
     }
 
-    /// Sets the deadline of all reads and commits, over all rounds. It does not interrupt the closure's other work.
+    /// Sets the deadline for all of the transaction's reads and commits, including retries. The deadline does not
+    /// interrupt other work in the closure.
     ///
-    /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if commits have been slow:
-    /// it might end with an unknown outcome. The transaction fails with `Timeout` then, and nothing is written.
+    /// A commit close to the deadline could end with an unknown outcome, so none is started in the last half second (or
+    /// the last eighth of a short deadline). This margin grows if earlier commits were slow. Within the margin, the
+    /// transaction fails with `Timeout` and nothing is written.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -88,11 +93,13 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             match commit.run(&backend, &mut budget).await {
                 Ok(_) => return result,
                 Err(error) if is_write_conflict(&error, &commit) => {}
-                // The closure's own error is not given out either: its reads may have been of different moments.
+                // Don't return the closure's own error either: its reads weren't validated, so they may be
+                // inconsistent.
                 Err(error) => return Err(error.into()),
             }
 
-            // Even the first retry waits: a round is long, so the writers that lost it would collide again.
+            // Back off even before the first retry. An attempt takes a long time, so the writers that lost would
+            // collide again.
             conflicts += 1;
             let backoff = conflict_backoff(conflicts);
             if !budget.has_time_after(backoff) {
@@ -107,7 +114,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     }
 }
 
-/// Whether another writer came between. A lock or a delivery that is lost stays lost.
+/// Returns whether a commit failed because of a concurrent write, so that a retry could succeed. Conflicts caused by a
+/// lost lock or a lost message delivery don't count, because they are permanent.
 fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
     let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
     (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied)
@@ -138,8 +146,9 @@ impl<T, E> fmt::Debug for Interactive<'_, T, E> {
     }
 }
 
-/// One run of a transaction's closure. Writes take effect only if they are made before the closure returns `Ok`. A key, a
-/// value or a time to live that is out of bounds fails the commit as `Invalid`.
+/// The handle through which one attempt of a transaction's closure reads and writes keys. Writes only take effect if
+/// they are made before the closure returns `Ok`. A key, value or time to live that exceeds its limits makes the commit
+/// fail with `Invalid`.
 pub struct Txn {
     backend: Backend,
     deadline: Instant,
@@ -154,18 +163,19 @@ impl fmt::Debug for Txn {
 
 #[derive(Debug, Default)]
 struct TxnState {
-    /// The entries that came from the store.
+    /// The read set: every key that this attempt fetched from the store, with its entry or `None` if it was absent.
     reads: BTreeMap<Key, Option<Entry>>,
-    /// The fences, and the last write of each key.
+    /// The commit request being built, with the lock fences and the latest buffered write for each key.
     commit: Transaction,
 }
 
 impl Txn {
-    /// Reads a key, linearizably. A key that was read before gives the same entry. A key that this run has written gives
-    /// the written value, with revision 0.
+    /// Reads a key linearizably. Reading the same key again returns the same entry. If this attempt already wrote the
+    /// key, returns the written value with revision 0.
     ///
     /// # Errors
-    /// `Invalid` if the run reads more than 128 keys; otherwise as [`Client::get`](crate::Client::get).
+    /// Fails with `Invalid` if the attempt reads more than 128 keys. Other errors are the same as for
+    /// [`Client::get`](crate::Client::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key_of(key.as_ref())?;
         let entry = self.read(key.clone()).await?;
@@ -186,22 +196,22 @@ impl Txn {
             let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; divide it");
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
-        // Of concurrent reads of one key, the first answer counts.
+        // If the same key is read concurrently, the first response wins.
         Ok(state.reads.entry(key).or_insert(entry).clone())
     }
 
-    /// Writes a key, without a time to live: it becomes permanent.
+    /// Writes a key without a time to live, so the key never expires.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
         self.write(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever))));
     }
 
-    /// Writes a key with a time to live, which counts from the commit or a little later.
+    /// Writes a key with a time to live, which starts at the commit or slightly later.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) {
         self.write(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For))));
     }
 
-    /// Writes a key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. After an earlier write of the key in
-    /// this run, it keeps the deadline which that one gave.
+    /// Writes a key without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl). If this attempt
+    /// already wrote the key, the expiry set by that earlier write is kept.
     pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
         let earlier =
             lock(&self.state).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
@@ -209,13 +219,13 @@ impl Txn {
         self.write(key.as_ref(), Some((value.into(), Ok(lifetime))));
     }
 
-    /// Deletes a key.
+    /// Deletes a key when the transaction commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         self.write(key.as_ref(), None);
     }
 
-    /// Adds to a counter without reading it, so other writers of it never make the closure run again: see
-    /// [`Transaction::increment`].
+    /// Adds `by` to a counter without reading it, so concurrent writes to the counter never cause the closure to be
+    /// rerun. See [`Transaction::increment`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) {
         let key = key.as_ref();
         self.change(|mut commit| {
@@ -236,7 +246,7 @@ impl Txn {
         });
     }
 
-    /// Commits only if this guard still holds its lock: see [`Transaction::fence`].
+    /// Makes the commit conditional on `guard` still holding its lock. See [`Transaction::fence`].
     pub fn fence(&self, guard: &LockGuard) {
         self.change(|commit| commit.fence(guard));
     }
@@ -244,7 +254,7 @@ impl Txn {
     fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
         self.change(|mut commit| {
             commit.steps.increments.retain(|(earlier, _)| earlier.as_bytes() != key);
-            // One write too many is enough for the commit to be refused.
+            // Bound the buffered writes: one write over the limit is enough to get the commit rejected.
             commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
             commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);
             commit.write(mutation(key, put))
@@ -265,8 +275,8 @@ impl TxnState {
         Some(written.put.as_ref().map(|(value, _)| Entry { value: value.as_bytes().clone(), revision: Revision(0) }))
     }
 
-    /// The request that ends the run. For a run that failed, it only checks the reads. `None` if none is needed: a single
-    /// read is of one moment by itself.
+    /// Builds the commit request for this attempt. If the closure failed, the request only validates the reads. Returns
+    /// `None` if no request is needed, because there are no writes and at most one read, which is trivially consistent.
     fn into_commit(self, has_succeeded: bool) -> Option<Transaction> {
         let commit = if has_succeeded { self.commit } else { Transaction::new() };
         if self.reads.len() <= 1

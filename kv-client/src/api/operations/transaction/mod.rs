@@ -1,8 +1,8 @@
-//! Transactions: several keys, compared, read and written at one moment or not at all.
+//! Multi-key transactions, which compare, read and write keys atomically.
 //!
-//! A [`Transaction`] is one request. It takes a stamp and is sent again like a put, so it happens at most once. If the
-//! cluster aborts it, it goes on under a new stamp.
-//! [`interactive`] builds such requests from what a closure reads and writes.
+//! A [`Transaction`] is a single request. Like a put, it carries an idempotency key (a session stamp) and is resent
+//! after failures, so it takes effect at most once. If the cluster aborts it, it is retried with a new stamp.
+//! [`interactive`] builds these requests from a closure's reads and writes.
 
 pub(crate) mod interactive;
 pub(crate) mod topic_step;
@@ -30,27 +30,29 @@ use crate::{
     net::claim::Claim,
 };
 
-/// Requirements, reads and writes for [`Client::transact`](crate::Client::transact).
+/// A set of requirements (preconditions), reads and writes that [`Client::transact`](crate::Client::transact) executes
+/// atomically.
 ///
-/// A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes each key at most
-/// once.
+/// A transaction is limited to 128 keys and to 2 MiB of keys and values, including the values that it reads. It can
+/// write each key at most once.
 ///
-/// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it needs one sync, like a put.
-/// Otherwise it locks the keys outside its *primary shard*, also those that it only reads, and needs two in a row. The primary
-/// shard is that of its topic's partition, or else of its first increment, write, requirement or read, in this order.
+/// The keys can be in any shards. If they share a hash tag, as `{user7}.name` and `{user7}.mail` do, the transaction
+/// needs one fsync, like a put. Otherwise it locks the keys outside its *primary shard*, even those that it only reads,
+/// and needs two sequential fsyncs. The primary shard is the shard of the topic partition that the transaction uses, if
+/// any. Failing that, it is the shard of the first increment, write, requirement or read, in that order of preference.
 ///
-/// While a write waits for a lock, later transactions of other primary shards yield to that write. A read-only
-/// transaction waits for a second if it has held up a key's writers twice, 50 to 500 ms apart. Freeing an abandoned
-/// lock takes two syncs.
+/// While a write is waiting for a lock, later transactions with other primary shards yield to that write. A read-only
+/// transaction is delayed for a second if it blocked a key's writers twice, 50 to 500 ms apart. Releasing an abandoned
+/// lock takes two fsyncs.
 #[derive(Clone, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
     steps: command::Transaction,
-    /// The positions of the requirements that stand for locks.
+    /// Indexes into `steps.requirements` of the requirements that are lock fences.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
     topic: Option<Arc<dyn TopicStep>>,
-    /// The first argument that was out of bounds.
+    /// The error for the first invalid argument passed to the builder. It is returned when the transaction is executed.
     invalid: Option<Error>,
 }
 
@@ -61,60 +63,62 @@ impl fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    /// An empty transaction.
+    /// Creates an empty transaction.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Requires that the key is at this revision; 0 stands for an absent key.
+    /// Requires `key` to be at `revision`. Revision 0 requires the key to be absent.
     pub fn require(self, key: impl AsRef<[u8]>, revision: Revision) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.requirements.push((key, revision)))
     }
 
-    /// Requires that the key is absent.
+    /// Requires `key` to be absent.
     pub fn require_absent(self, key: impl AsRef<[u8]>) -> Self {
         self.require(key, Revision(0))
     }
 
-    /// Requires that this guard still holds its lock. The store itself checks it, so a former holder can't write.
+    /// Requires `guard` to still hold its lock. The check is made by the store, so a former lock holder can't write.
     ///
-    /// The lock's key is a key of the transaction. It costs least if the lock's name has the hash tag of the data, as
-    /// `{jobs}.lock` has for `{jobs}/17`.
+    /// The lock's key counts as one of the transaction's keys. Fencing is cheapest if the lock's name has the same hash
+    /// tag as the data, for example `{jobs}.lock` for `{jobs}/17`.
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
         self.claims.push(guard.claim());
         self.require(guard.name(), guard.token())
     }
 
-    /// Reads the key, as it is before the transaction's writes. The result is in [`Committed::reads`].
+    /// Reads `key` as it was before the transaction's writes. The result is returned in [`Committed::reads`].
     pub fn get(self, key: impl AsRef<[u8]>) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.reads.push(key))
     }
 
-    /// Writes the key, without a time to live: it becomes permanent.
+    /// Writes `key` without a time to live, so the key never expires.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever)))))
     }
 
-    /// Writes the key with a time to live, as [`Put::ttl`](crate::Put::ttl) does.
+    /// Writes `key` with a time to live, like [`Put::ttl`](crate::Put::ttl).
     pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
     }
 
-    /// Writes the key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does.
+    /// Writes `key` without changing its expiry time, like [`Put::keep_ttl`](crate::Put::keep_ttl).
     pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
     }
 
-    /// Deletes the key.
+    /// Deletes `key` as part of the transaction.
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
         self.write(mutation(key.as_ref(), None))
     }
 
-    /// Adds to a counter, as [`Client::increment`](crate::Client::increment) does. A value that is no number, or an
-    /// overflow, fails the whole transaction as `Invalid`. To learn the number before it, [`get`](Self::get) the key too.
+    /// Adds `by` to a counter, like [`Client::increment`](crate::Client::increment). If the stored value is not a
+    /// number or the sum overflows, the whole transaction fails with `Invalid`. To obtain the previous value, also
+    /// [`get`](Self::get) the key.
     ///
-    /// The first counter takes no lock unless the transaction uses a topic, so any number of transactions can add to it at once.
+    /// The transaction's first counter is not locked unless the transaction uses a topic, so any number of transactions
+    /// can increment it concurrently.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
     }
@@ -151,7 +155,8 @@ impl Transaction {
         self.fences.iter().filter_map(|at| self.steps.requirements.get(*at))
     }
 
-    /// The error for a requirement that did not hold.
+    /// Builds the `Conflict` error for the failed requirement at index `requirement`, whose key is now at revision
+    /// `current`.
     fn unmet_requirement_error(&self, requirement: usize, current: Revision) -> Error {
         let Some((key, required)) = self.steps.requirements.get(requirement) else {
             return Error::not_applied(ErrorKind::Internal, "the node names a requirement that the transaction lacks");
@@ -182,7 +187,8 @@ impl Transaction {
             budget.record_write(began);
 
             match sent {
-                // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
+                // The shard no longer has the read results. A read-only transaction has no effect, so just run it
+                // again.
                 Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
                 Ok(Some(committed)) => return Ok(committed),
                 Ok(None) => {
@@ -203,7 +209,7 @@ impl Transaction {
         }
     }
 
-    /// `None` if the cluster has aborted it.
+    /// Makes one attempt to commit the transaction. Returns `None` if the cluster aborted it.
     async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
         let backend = backend.with_claims(&self.claims);
         let mut full = Vec::new();
@@ -237,11 +243,14 @@ impl Transaction {
     }
 }
 
-/// Longest pause after an abort.
+/// Maximum backoff before retrying an aborted transaction.
 const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A random pause, because transactions that have aborted each other would meet again. An aborted try takes two syncs. The
-/// pause is up to one sync at first, and doubles up to sixteen.
+/// Returns the backoff before retrying an aborted transaction. The delay is random, because transactions that aborted
+/// each other would otherwise collide again.
+///
+/// An aborted attempt takes two fsyncs, so half of `try_took` estimates one fsync. The delay's upper bound starts at
+/// one fsync and doubles with each abort, up to sixteen fsyncs.
 fn abort_backoff(try_took: Duration, aborts: u32) -> Duration {
     (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_BACKOFF_MAX).mul_f64(fastrand::f64())
 }
@@ -252,21 +261,23 @@ fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutati
     Ok(Mutation { key, put: Some((Value::new(value)?, lifetime?)) })
 }
 
-/// The result of a transaction that was done.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Committed {
-    /// The revision of each put and delete, in their order; 0 for the delete of an absent key. Those of increments follow.
+    /// The revision of each put and delete in the order they were added, followed by the revisions of the increments.
+    /// Deleting an absent key yields revision 0.
     pub revisions: Vec<Revision>,
-    /// The result of each get, in their order. `None` if a transaction with writes was sent again, and its results have
-    /// more than the 4 KiB that the shard remembers. The transaction was done all the same.
+    /// The result of each get, in the order they were added. This is `None` if a transaction with writes had to be
+    /// resent and its read results exceed the 4 KiB that the shard retains for retries. The transaction still committed
+    /// in that case.
     pub reads: Option<Vec<Option<Entry>>>,
-    /// The place of the first message that it has published.
+    /// The partition and offset of the first message that the transaction published, if any.
     pub published: Option<Published>,
     pub(crate) topic: Option<TopicResult>,
 }
 
-/// The run of a [`Transaction`]; made by [`Client::transact`](crate::Client::transact).
+/// A request to execute a [`Transaction`], created by [`Client::transact`](crate::Client::transact).
 #[derive(Debug)]
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Transact {
@@ -280,7 +291,7 @@ impl Transact {
         Self { backend, transaction, deadline: None }
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for the transaction, including retries.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self

@@ -1,6 +1,7 @@
-//! The step of a transaction that is on a topic, its result, and the errors for its refusals.
+//! The topic step of a transaction, its result, and the errors returned when a shard rejects it.
 //!
-//! Topics are built on transactions, so a transaction knows this step only as a [`TopicStep`].
+//! Topics are layered on top of transactions, so the transaction code only accesses this step through the [`TopicStep`]
+//! trait.
 
 use std::{any::Any, fmt::Debug, panic::RefUnwindSafe, sync::Arc};
 
@@ -15,17 +16,19 @@ use tokio::time::Instant;
 
 use crate::model::error::{Error, ErrorKind, Result};
 
-/// The step of a transaction on a topic. Its command is made for each try, because a publish may change its partition.
+/// The part of a transaction that operates on a topic. Its command is rebuilt for each attempt, because a retried
+/// publish may go to a different partition.
 pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
-    /// The transaction's earlier step and this one, as one step.
+    /// Merges this step with `earlier`, the transaction's existing topic step, into a single step.
     fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
     where
         Self: Sized;
 
-    /// Its command. These partitions have refused it as full.
+    /// Builds the topic command for the next attempt. `full` lists the partitions that already rejected this step as
+    /// full.
     fn command<'a>(&'a self, full: &'a [Partition], deadline: Instant) -> BoxFuture<'a, Result<TopicCommand>>;
 
-    /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
+    /// Handles a shard's rejection of `command`. Returns `Ok` if the transaction should be retried.
     fn handle_rejection<'a>(
         &'a self,
         command: &'a TopicCommand,
@@ -34,21 +37,23 @@ pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<()>>;
 
-    /// Whether this error is the refusal of its command.
+    /// Returns whether `error` was caused by the rejection of this step's command.
     fn has_caused(&self, error: &Error) -> bool;
 }
 
-/// The place of a published message.
+/// The location of a published message within its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
-    /// Its partition.
+    /// The partition that the message was published to.
     pub partition: u32,
-    /// Its offset. The further messages of a batch follow it.
+    /// The message's offset in its partition. For a batch, this is the first message's offset, and the other messages
+    /// follow it.
     pub offset: u64,
-    /// Whether it waits for its delay. It will get this offset or a higher one.
+    /// Whether the message is delayed. When it becomes due, it is assigned `offset` or a higher offset.
     pub is_delayed: bool,
-    /// Whether an earlier publish had the same id. This is the place of that one, and nothing new is stored.
+    /// Whether an earlier publish had the same deduplication id. If so, nothing new was stored, and the other fields
+    /// describe the earlier publish.
     pub is_duplicate: bool,
 }
 
@@ -62,7 +67,8 @@ pub(super) fn published(command: &TopicCommand, result: &TopicResult) -> Option<
 }
 
 impl Error {
-    /// The error for a refused transaction, which may have had a command on this topic.
+    /// Converts a shard's rejection of a transaction into an error. `topic` names the topic that the transaction
+    /// operated on, if any.
     pub(crate) fn of_refusal(refusal: Refusal, topic: &str) -> Self {
         let (kind, message) = match refusal {
             Refusal::NoNumber => return CoreError::from(IncrementError::NoNumber).into(),
