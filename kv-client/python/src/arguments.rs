@@ -1,6 +1,7 @@
-//! The types of arguments. Each checks a Python object, and copies it.
+//! Argument types. Each type validates a Python object and copies it into a Rust value.
 //!
-//! A wrong type raises `TypeError`, and a wrong value `Invalid`. Sizes are checked before the copy.
+//! An argument of the wrong type raises `TypeError`, and an invalid value raises `Invalid`. Sizes are checked before
+//! anything is copied.
 
 use std::time::Duration;
 
@@ -14,14 +15,15 @@ use pyo3::{
 
 use crate::errors::Error;
 
-/// Most bytes of arguments that the calls of a process have under way, and so also those of one call.
+/// Maximum total size of the arguments of all in-flight calls in a process, in bytes. This also limits a single call.
 pub(crate) const ARGUMENT_BYTES_MAX: usize = 256 << 20;
-/// An item of a list counts with so many bytes beside its own.
+/// Fixed overhead that each list item adds to the size of a call's arguments, in bytes.
 const ITEM_BYTES: usize = 64;
-/// The client refuses times above 100 years where it stores them. This bound keeps all others from overflowing a clock.
+/// Maximum duration accepted as an argument. The Rust client already rejects durations above 100 years wherever it
+/// stores them. This limit keeps all other durations from overflowing a clock.
 const TIME_MAX: Duration = Duration::from_secs(200 * 365 * 24 * 3_600);
 
-/// Defines the conversion of an argument by a function from the Python object.
+/// Implements `FromPyObject` for an argument type, given a function that converts the Python object.
 macro_rules! argument {
     ($name:ident, $convert:expr) => {
         impl FromPyObject<'_, '_> for $name {
@@ -35,15 +37,15 @@ macro_rules! argument {
     };
 }
 
-/// A key, a prefix or a bound.
+/// An argument that is a key, a key prefix or a range bound.
 pub(crate) struct Key(pub(crate) Bytes);
 argument!(Key, |object| bytes_of(object, "a key", KEY_BYTES_MAX));
 
-/// A value, a message or a chunk of a blob.
+/// An argument that is a value, a message payload or a blob chunk.
 pub(crate) struct Value(pub(crate) Bytes);
 argument!(Value, |object| bytes_of(object, "a value", VALUE_BYTES_MAX));
 
-/// A name, a token or another text.
+/// A string argument, such as a name or a token.
 pub(crate) struct Text(pub(crate) String);
 argument!(Text, |object| {
     let text = object.cast::<PyString>().map_err(|_| wrong_type(object, "a name or a text is a str"))?;
@@ -52,22 +54,23 @@ argument!(Text, |object| {
     Ok(text.to_owned())
 });
 
-/// Seconds, or a `timedelta`.
+/// A duration argument, passed as a number of seconds or a `timedelta`.
 #[derive(Clone, Copy)]
 pub(crate) struct Time(pub(crate) Duration);
 argument!(Time, duration_of);
 
-/// A count, a size or a revision.
+/// A non-negative integer argument, such as a count, a size or a revision.
 #[derive(Clone, Copy)]
 pub(crate) struct Unsigned(pub(crate) u64);
 argument!(Unsigned, |object| number_of(object, object.extract(), "from 0 to 2**64 - 1"));
 
-/// The step of a counter.
+/// A signed integer argument: the amount to add to a counter.
 #[derive(Clone, Copy)]
 pub(crate) struct Signed(pub(crate) i64);
 argument!(Signed, |object| number_of(object, object.extract(), "from -2**63 to 2**63 - 1"));
 
-/// `"linearizable"`, `"stale"`, or the bound of a bounded read as a time.
+/// A read consistency argument: `"linearizable"`, `"stale"`, or a duration that gives the maximum staleness of a
+/// bounded read.
 #[derive(Clone, Copy)]
 pub(crate) struct Consistency(pub(crate) kv_client::Consistency);
 argument!(Consistency, |object| {
@@ -79,7 +82,7 @@ argument!(Consistency, |object| {
     }
 });
 
-/// `"sync"` or `"async"`.
+/// A write durability argument: `"sync"` or `"async"`.
 #[derive(Clone, Copy)]
 pub(crate) struct Durability(pub(crate) kv_client::Durability);
 argument!(Durability, |object| match object.extract::<Text>()?.0.as_str() {
@@ -93,7 +96,7 @@ impl Unsigned {
         Revision(self.0)
     }
 
-    /// The number as a size in memory. One that is too large for that stands for no limit.
+    /// Converts the number to an in-memory size. Values that don't fit become `usize::MAX`, which means no limit.
     pub(crate) fn to_usize_saturating(self) -> usize {
         self.0.try_into().unwrap_or(usize::MAX)
     }
@@ -103,7 +106,7 @@ impl Unsigned {
     }
 }
 
-/// Applies an optional argument to one of the client's builders.
+/// Extension methods for applying optional arguments to the Rust client's builders.
 pub(crate) trait BuilderExt: Sized {
     fn with<T>(self, argument: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
         match argument {
@@ -119,7 +122,8 @@ pub(crate) trait BuilderExt: Sized {
 
 impl<Builder> BuilderExt for Builder {}
 
-/// The revision that a write requires; 0 for an absent key.
+/// Converts the `if_absent` and `if_revision` arguments to the revision that a conditional write requires. Revision 0
+/// means that the key must be absent, and `None` that the write is unconditional.
 pub(crate) fn condition(if_absent: bool, if_revision: Option<Unsigned>) -> Result<Option<Revision>, Error> {
     match (if_absent, if_revision) {
         (true, Some(_)) => Err(Error::invalid("if_absent and if_revision exclude each other; give one")),
@@ -135,8 +139,8 @@ pub(crate) fn check_one_ttl(ttl: Option<Time>, keep_ttl: bool) -> Result<(), Err
     Ok(())
 }
 
-/// Copies the items of a list, and returns them with their size. A short list can name one long value many times, so
-/// the size is checked on the way.
+/// Copies the items of a Python list and returns them with their total size in bytes. The size limit is checked after
+/// each item, because a small list can reference the same large value many times.
 pub(crate) fn items_of<'py, T: FromPyObjectOwned<'py>>(
     list: &Bound<'py, PyList>,
     size_of: impl Fn(&T) -> usize,
@@ -165,7 +169,7 @@ fn bytes_of(object: &Bound<'_, PyAny>, what: &str, bytes_max: usize) -> PyResult
         check_size(what, array.len(), bytes_max)?;
         Ok(array.to_vec().into())
     } else if object.is_instance_of::<PyMemoryView>() {
-        // Its memory need not be in one piece, and its items need not be bytes.
+        // A memoryview may be non-contiguous, and its items may be wider than a byte.
         check_size(what, object.getattr("nbytes")?.extract()?, bytes_max)?;
         copy(object.call_method0("tobytes")?.cast::<PyBytes>()?.as_bytes())
     } else {
@@ -187,7 +191,7 @@ fn utf8_of<'a>(text: &'a Bound<'_, PyString>) -> PyResult<&'a str> {
 fn duration_of(object: &Bound<'_, PyAny>) -> PyResult<Duration> {
     const EXPECTED: &str = "a time is a number of seconds or a timedelta";
 
-    // Python takes `True` for 1, but it is more likely a flag in the wrong place.
+    // Python treats `True` as 1, but a bool here is more likely a misplaced flag.
     if object.is_instance_of::<PyBool>() {
         return Err(wrong_type(object, EXPECTED));
     }

@@ -1,4 +1,4 @@
-//! Blobs.
+//! Python bindings for blob storage.
 
 use std::sync::Arc;
 
@@ -23,17 +23,17 @@ use crate::{
     waiter::Call,
 };
 
-/// So many chunks wait between Python and the upload.
+/// Maximum number of chunks buffered between Python and the upload task.
 const CHUNKS_MAX: usize = 2;
 
-/// The name of a bucket, and its grace time.
+/// A bucket's name and its optional garbage collection grace period.
 type BucketSpec = (Text, Option<Time>);
 
 fn bucket_of(client: &Client, (name, grace): BucketSpec) -> Result<Bucket> {
     Ok(client.get()?.blobs(name.0).with(grace, |bucket, grace| bucket.grace(grace.0)))
 }
 
-/// Name, size, SHA-256, the time of its commit, and its revision.
+/// Blob metadata as passed to Python: name, size in bytes, SHA-256 hash, commit time and revision.
 type Blob = (String, u64, Data, f64, u64);
 
 fn blob(blob: blobs::Blob) -> Blob {
@@ -46,7 +46,8 @@ pub(crate) fn head_blob(client: &Client, bucket: BucketSpec, name: Text) -> Resu
     Ok(Call::new(async move { Ok(bucket.head(name.0).await?.map(blob)) }))
 }
 
-/// Returns the blob's description and the stream of its chunks; `None` if it is absent.
+/// Opens a blob for download. The call returns the blob's metadata and a stream of its chunks, or `None` if the blob
+/// doesn't exist.
 #[pyfunction]
 pub(crate) fn get_blob(
     client: &Client,
@@ -93,12 +94,13 @@ pub(crate) fn collect_garbage(client: &Client, bucket: BucketSpec, deep: bool) -
     }))
 }
 
-/// The put of a blob whose chunks come from Python. Only [`Self::commit`] makes the blob; any other end abandons it.
+/// A blob upload whose chunks are supplied by Python. The blob is only created by [`Self::commit`]. If the upload ends
+/// in any other way, it is abandoned.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Upload(ProcessLocal<Arc<UploadState>>);
 
 struct UploadState {
-    /// `None` is the explicit end.
+    /// Sends chunks to the upload task. Sending `None` explicitly marks the end of the blob.
     chunks: mpsc::Sender<Option<Bytes>>,
     result: Shared<BoxFuture<'static, Result<blobs::Blob>>>,
     lifeline: Lifeline,
@@ -122,7 +124,8 @@ impl Upload {
         let source = stream::try_unfold((received, lifeline.stop()), next_chunk);
         let put = bucket_of(client, bucket)?.put_stream(name.0, source).with(condition, PutBlob::if_revision);
 
-        // The source drops its stop at its end, but a close of the client must also wait for the commit or the clean-up.
+        // The source stream drops its stop signal when it is exhausted. Hold a second one, so that closing the client
+        // also waits for the commit or the cleanup.
         let stop = lifeline.stop();
         let task = connection.runtime.handle.spawn(put.into_future().inspect(|_| drop(stop)));
         let result = task.map(|ended| Ok(ended.map_err(|_| Error::panicked())??)).boxed().shared();

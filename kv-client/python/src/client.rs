@@ -1,4 +1,4 @@
-//! A client's settings, from which each process makes its own connection.
+//! The native client. It stores the settings from which each process creates its own connection.
 
 use std::{
     path::PathBuf,
@@ -21,7 +21,7 @@ use crate::{
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Client {
     store: Store,
-    /// Only threads that hold the GIL lock it.
+    /// The connection state. This mutex is only locked by threads that hold the GIL.
     state: Mutex<State>,
 }
 
@@ -32,7 +32,8 @@ enum Store {
 
 enum State {
     Unused,
-    /// In the child of a fork this is the parent's connection, until the first call replaces it.
+    /// The client has a connection. In a forked child this is the parent's connection, until the first call replaces
+    /// it.
     Open(ProcessLocal<Arc<Connection>>),
     Closed,
 }
@@ -46,7 +47,7 @@ impl Client {
         matches!(self.store, Store::Memory(_))
     }
 
-    /// The connection of this process.
+    /// Returns the connection for the current process, creating it if necessary.
     pub(crate) fn connection(&self) -> Result<Arc<Connection>> {
         let mut state = locked(&self.state);
         match &*state {
@@ -68,7 +69,7 @@ impl Client {
         Ok(connection)
     }
 
-    /// The Rust client of this process.
+    /// Returns the Rust client for the current process.
     pub(crate) fn get(&self) -> Result<kv_client::Client> {
         Ok(self.connection()?.client.clone())
     }
@@ -80,7 +81,8 @@ impl Client {
 
 #[pymethods]
 impl Client {
-    /// `tls` has the files of the authority, the certificate and its key.
+    /// Creates a client without connecting. `tls` holds the path of the CA file and, optionally, the paths of the
+    /// client certificate and its private key.
     #[new]
     fn new(
         url: Text,
@@ -105,12 +107,12 @@ impl Client {
             builder = builder.near_cache(prefix.0, bytes.to_usize_saturating());
         }
 
-        // A mistake in the settings shows now. This starts no thread, and asks no node.
+        // Validate the settings now. This neither starts a thread nor contacts a node.
         builder.clone().connect_lazy()?;
         Ok(Self { store: Store::Cluster(Box::new(builder)), state: Mutex::new(State::Unused) })
     }
 
-    /// Finds the cluster. A store in memory has none.
+    /// Returns a call that discovers the cluster. For an in-memory store, the call does nothing.
     fn connect(&self, timeout: Option<Time>) -> Result<Call> {
         let client = self.get()?;
         let has_cluster = !self.is_in_memory();
@@ -123,7 +125,8 @@ impl Client {
         }))
     }
 
-    /// Refuses further calls. The call that it returns releases locks and deliveries, if this process may have any.
+    /// Closes the client, so that further calls are rejected. Returns a call that releases the client's locks and
+    /// deliveries, or `None` if this process has no connection and so holds none.
     fn close(&self, has_failed: bool) -> Option<Call> {
         let State::Open(owned) = std::mem::replace(&mut *locked(&self.state), State::Closed) else { return None };
         let connection = Arc::clone(owned.get().ok()?);

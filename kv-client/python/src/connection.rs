@@ -1,7 +1,8 @@
-//! The Rust client of one process, and the tasks that serve Python objects in the background.
+//! The per-process Rust client, and the background tasks behind Python objects.
 //!
-//! A guard, a stream or a delivery has such a task. The Python object holds a [`Lifeline`], and the task a [`StopSignal`]. When
-//! the object is closed or collected, or its client is closed, the task cleans up. A close waits for all these tasks.
+//! Each lock guard, stream and delivery has a background task. The Python object holds a [`Lifeline`], and the task
+//! holds the matching [`StopSignal`]. The task cleans up when the object is closed or garbage-collected, or when its
+//! client is closed. Closing the client waits for all of these tasks.
 
 use std::{
     collections::HashMap,
@@ -21,16 +22,16 @@ use crate::{
     waiter::Call,
 };
 
-/// A connection remembers the partitions of so many topics. For a further one it forgets them all.
+/// Maximum number of topics whose partitions a connection caches. Adding another topic clears the whole cache.
 const TOPICS_MAX: usize = 1_024;
-/// The longest time for which the end of the interpreter waits for releases.
+/// Maximum time that interpreter shutdown waits for locks and deliveries to be released.
 const EXIT_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Connection {
     pub(crate) runtime: &'static Runtime,
     pub(crate) client: kv_client::Client,
     topics: Mutex<HashMap<String, Topic>>,
-    /// Each task has a receiver.
+    /// Notifies background tasks that the client is closing. Each task holds a receiver.
     closing: Arc<watch::Sender<Option<StopReason>>>,
 }
 
@@ -65,7 +66,8 @@ impl Connection {
         Lifeline { cut: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
     }
 
-    /// Runs work that must not be dropped halfway. If the caller gives up, the work hears it by its [`StopSignal`].
+    /// Runs work that must not be dropped halfway in a separate task. If the caller drops the returned future, the work
+    /// is notified through its [`StopSignal`].
     pub(crate) async fn stoppable<T: Send + 'static, Work>(&self, work: impl FnOnce(StopSignal) -> Work) -> Result<T>
     where
         Work: Future<Output = Result<T>> + Send + 'static,
@@ -74,15 +76,15 @@ impl Connection {
         tokio::spawn(work(caller.stop())).await.map_err(|_| Error::panicked())?
     }
 
-    /// Stops all tasks, and waits until they have cleaned up.
+    /// Stops all background tasks of the connection and waits for them to clean up.
     pub(crate) async fn close(&self, has_failed: bool) {
         self.closing.send_replace(Some(cause_of(has_failed)));
         self.closing.closed().await;
     }
 }
 
-/// Releases the locks and deliveries of all clients, at the end of the interpreter. Plain calls still work afterwards,
-/// for exit handlers that run later. `None` if this process has made no call.
+/// Returns a call that releases the locks and deliveries of all clients at interpreter shutdown, or `None` if this
+/// process never made a call. Ordinary calls still work afterwards, for exit handlers that run later.
 #[pyfunction]
 pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     let connections = locked(&Runtime::running()?.connections).clone();
@@ -100,7 +102,7 @@ fn cause_of(has_failed: bool) -> StopReason {
     if has_failed { StopReason::ProgramFailed } else { StopReason::ClientClosed }
 }
 
-/// Keeps tasks running. Dropping its last clone stops them.
+/// A handle that keeps background tasks running. The tasks stop when its last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Lifeline {
     cut: watch::Sender<bool>,
@@ -108,7 +110,8 @@ pub(crate) struct Lifeline {
 }
 
 impl Lifeline {
-    /// The other end, for a task. A call takes it only once it runs: a close would wait for a call that never starts.
+    /// Returns a stop signal for a task tied to this lifeline. A call must not take the signal before it starts
+    /// running, or closing could wait forever for a call that never starts.
     pub(crate) fn stop(&self) -> StopSignal {
         StopSignal { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
     }
@@ -117,19 +120,19 @@ impl Lifeline {
         self.cut.send_replace(true);
     }
 
-    /// Whether all its tasks have ended.
+    /// Returns whether all tasks tied to this lifeline have finished.
     pub(crate) fn is_finished(&self) -> bool {
         self.cut.is_closed()
     }
 
-    /// Stops its tasks, and waits until they have cleaned up.
+    /// Stops the tasks tied to this lifeline and waits for them to clean up.
     pub(crate) async fn close(&self) {
         self.cancel();
         self.cut.closed().await;
     }
 }
 
-/// Tells a task when to end. The task holds it until it has cleaned up.
+/// Signals a background task to stop. The task holds the signal until it has finished cleaning up.
 #[derive(Clone)]
 pub(crate) struct StopSignal {
     cut: watch::Receiver<bool>,
@@ -138,7 +141,8 @@ pub(crate) struct StopSignal {
 
 impl StopSignal {
     pub(crate) async fn wait(&mut self) -> StopReason {
-        // A client that is only collected stops nothing: its guards and streams may still be in use.
+        // Garbage-collecting a client without closing it stops nothing, because its guards and streams may still be in
+        // use.
         let closing = async { self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause) };
         tokio::select! {
             biased;
@@ -147,13 +151,14 @@ impl StopSignal {
         }
     }
 
-    /// Waits only for the close of the client, for a task that outlives its object.
+    /// Waits until the client is closed, ignoring the owner's lifeline. Used by tasks that outlive their Python object.
     pub(crate) async fn client_closed(&mut self) -> Option<StopReason> {
         self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause)
     }
 }
 
-/// A value that a Python object uses until it is stopped. A task then takes the value, and cleans it up.
+/// A value that a Python object can use until its lifeline is stopped. A background task then takes the value and
+/// cleans it up.
 pub(crate) struct Resource<T> {
     slot: Arc<Mutex<Option<T>>>,
     pub(crate) lifeline: Lifeline,
@@ -179,12 +184,12 @@ impl<T: Send + 'static> Resource<T> {
         resource
     }
 
-    /// Looks at the value; `None` if it is gone.
+    /// Calls `look` with the value. Returns `None` if the value was already taken or cleaned up.
     pub(crate) fn peek<R>(&self, look: impl FnOnce(&mut T) -> R) -> Option<R> {
         locked(&self.slot).as_mut().map(look)
     }
 
-    /// Takes the value, so that the caller cleans it up.
+    /// Takes the value and stops the cleanup task. The caller becomes responsible for cleaning up.
     pub(crate) fn take(&self) -> Option<T> {
         let value = locked(&self.slot).take();
         self.lifeline.cancel();

@@ -1,6 +1,7 @@
-//! Groups and their consumers.
+//! Python bindings for consumer groups and consumers.
 //!
-//! Invariant: a delivery that never reaches the application is given back, so it loses no attempt.
+//! Invariant: a delivery that never reaches the application is released, so it doesn't use up one of the message's
+//! attempts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ use crate::{
     waiter::Call,
 };
 
-/// The names of a topic and of its group.
+/// A topic name and the name of one of that topic's consumer groups.
 type TopicAndGroup = (Text, Text);
 
 fn group_of(client: &Client, (topic, group): TopicAndGroup) -> Result<Group> {
@@ -65,7 +66,8 @@ pub(crate) fn dead(client: &Client, names: TopicAndGroup) -> Result<Call> {
     }))
 }
 
-/// Retries or discards all dead messages, or the one at a partition and an offset. Returns their number.
+/// Retries or discards dead-lettered messages: all of them, or just the one at the partition and offset in `only`. The
+/// call returns the number of affected messages.
 #[pyfunction]
 pub(crate) fn tend_dead(
     client: &Client,
@@ -84,7 +86,8 @@ pub(crate) fn tend_dead(
     }))
 }
 
-/// Returns the ids for which the verdict comes too late.
+/// Acknowledges, releases, reschedules or extends deliveries, depending on `verdict`. The call returns the ids of the
+/// deliveries for which it came too late.
 #[pyfunction]
 pub(crate) fn settle(
     client: &Client,
@@ -138,7 +141,8 @@ pub(crate) fn consume(
         let claims = Arc::new(Mutex::new(Some(consume.claims().await?)));
         let lifeline = connection.lifeline();
 
-        // Its waits at the leaders must end with it, or they would take wake-ups from other consumers.
+        // Cancel the consumer's pending waits on the leaders when it stops, or they would steal wake-ups from other
+        // consumers.
         let mut stop = lifeline.stop();
         let ending = Arc::clone(&claims);
         connection.spawn(async move {
@@ -159,7 +163,7 @@ pub(crate) struct Consumer(ProcessLocal<(Claimer, Lifeline)>);
 struct Claimer {
     connection: Arc<Connection>,
     group: Group,
-    /// `None` once the consumer is closed.
+    /// The Rust client's handle for claiming messages, or `None` once the consumer is closed.
     claims: Arc<Mutex<Option<Claims>>>,
     visibility: Duration,
     hold: Duration,
@@ -167,7 +171,7 @@ struct Claimer {
 
 #[pymethods]
 impl Consumer {
-    /// The result is empty if the time passes, or the consumer is closed.
+    /// Claims up to `count` messages. The call returns an empty list if `wait` elapses or the consumer is closed.
     fn claim(&self, count: Unsigned, wait: Option<Time>) -> Result<Call> {
         let (claimer, lifeline) = self.0.get()?;
         let claimer = claimer.clone();
@@ -179,7 +183,8 @@ impl Consumer {
         }))
     }
 
-    /// Ends a wait at once. A claim that is under way finishes, and its deliveries are released.
+    /// Closes the consumer and immediately interrupts any wait for messages. An in-flight claim is allowed to finish,
+    /// and its deliveries are released.
     fn close(&self) -> Option<Call> {
         let lifeline = self.0.get().ok()?.1.clone();
         lifeline.cancel();
@@ -211,7 +216,7 @@ impl Claimer {
     ) -> Result<Vec<topics::Delivery>> {
         let mut end = std::pin::pin!(async { _ = with_timeout(wait, wait_for_either(stops)).await });
 
-        // Several threads may share a consumer. They take turns.
+        // Several threads may share a consumer, so the lock serializes their claims.
         let mut claims = tokio::select! {
             biased;
             claims = self.claims.lock() => claims,
@@ -226,7 +231,7 @@ impl Claimer {
     }
 }
 
-/// Waits for the first of two stops.
+/// Waits until either of two stop signals fires, and returns its reason.
 async fn wait_for_either([one, other]: &mut [StopSignal; 2]) -> StopReason {
     tokio::select! {
         biased;

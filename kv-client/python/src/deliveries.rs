@@ -1,6 +1,8 @@
-//! Deliveries, which the runtime keeps even while Python holds the GIL, and the fate of those that nobody settles.
+//! Message deliveries. The runtime keeps extending their visibility timeout, even while Python holds the GIL, and
+//! decides what happens to deliveries that are never settled.
 //!
-//! Invariant: a clean stop costs no attempt. A crash does, or a message that crashes its consumers would never die.
+//! Invariant: a clean shutdown doesn't use up a delivery attempt. A crash does, or a message that crashes its consumers
+//! would never be dead-lettered.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +33,8 @@ pub(crate) fn verdict_of(name: &str, time: Time) -> Result<Verdict> {
     }
 }
 
-/// The reason, the pause before the next attempt, and whether the message is dead at once.
+/// The arguments of a negative acknowledgement: the reason, the delay before the next attempt, and whether to
+/// dead-letter the message immediately.
 pub(crate) type Failure = (Text, Option<Time>, bool);
 
 pub(crate) fn nack_of((reason, pause, is_dead): Failure) -> Nack {
@@ -48,21 +51,24 @@ struct TrackedDelivery {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// It is given back when Python drops it.
+    /// The application is not considered to have started on the delivery, which is released when Python drops it.
     Unstarted,
-    /// The application has it.
+    /// The delivery was handed to the application.
     HandedOut,
-    /// The same, and its consumer has not been asked since. If Python drops it, the program may be on its way out.
+    /// The delivery was handed to the application, and its consumer has not been polled since. If Python drops the
+    /// delivery now, the program may be exiting.
     Latest,
-    /// Its loop has ended, for a reason that is not known yet.
+    /// The `for` loop that received the delivery has exited, for a reason that is not known yet.
     LoopEnded,
-    /// A stop has ended its loop, so it is given back at once.
+    /// A stop request interrupted the loop that received the delivery, so the delivery is released immediately.
     Returned,
-    /// A crash has closed its consumer, so the attempt counts. Another thread may still work on it.
+    /// A crash closed the delivery's consumer, so the attempt counts as used. Another thread may still be processing
+    /// the message.
     AttemptCounted,
-    /// Its consumer was closed without an exception, or else for a reason that is not known yet.
+    /// The delivery's consumer was closed, either without an exception (`is_clean`) or for a reason that is not known
+    /// yet.
     Closed { is_clean: bool },
-    /// It is settled, or the runtime lets it time out.
+    /// The delivery was settled, or the runtime no longer extends it and lets it time out.
     Finished,
 }
 
@@ -85,7 +91,8 @@ impl TrackedDelivery {
         Arc::new(Self { delivery, stage: watch::Sender::new(stage) })
     }
 
-    /// Extends the delivery while the application has it, and then gives it back or lets it time out.
+    /// Extends the delivery's visibility timeout while the application holds it. Afterwards, either releases the
+    /// delivery or lets it time out.
     async fn keep_alive(self: Arc<Self>, mut stop: StopSignal, visibility: Duration, hold: Duration) {
         let mut stages = self.stage.subscribe();
         let mut cause = tokio::select! {
@@ -97,14 +104,15 @@ impl TrackedDelivery {
 
         let is_abandoned = cause == Some(StopReason::Owner) || *stages.borrow() == Stage::LoopEnded;
 
-        // Python ends loops and frees variables before it closes the client. Only that close tells a stop from a crash.
+        // Python exits loops and frees variables before it closes the client. A clean shutdown can't be distinguished
+        // from a crash until the client is closed.
         tokio::select! {
             biased;
             () = stages.wait_for(|stage| !stage.awaits_client()).map(drop) => {}
             closed = timeout(visibility, stop.client_closed()) => cause = closed.ok().flatten(),
         }
 
-        // The program may have caught an exception, and may end with `sys.exit(1)`. In doubt, the attempt counts.
+        // The program may have caught an exception and be exiting with `sys.exit(1)`. When in doubt, count the attempt.
         let is_given_back = match (*stages.borrow(), cause) {
             (Stage::AttemptCounted | Stage::Finished, _) => false,
             (Stage::Unstarted | Stage::Returned, _) => true,
@@ -117,7 +125,7 @@ impl TrackedDelivery {
         }
     }
 
-    /// Logs why the extensions have ended. `None` stands for the end of the hold.
+    /// Logs why the delivery is no longer being extended. `kept` is `None` if the maximum hold time elapsed.
     fn report(&self, kept: Option<kv_client::Result<()>>) {
         let id = self.delivery.id();
         match kept {
@@ -129,7 +137,7 @@ impl TrackedDelivery {
 }
 
 impl Delivery {
-    /// A delivery that a task of its own extends.
+    /// Wraps a delivery and spawns a task that keeps extending its visibility timeout.
     pub(crate) fn with_keep_alive(
         connection: &Connection,
         delivery: topics::Delivery,
@@ -142,7 +150,7 @@ impl Delivery {
         Self(connection.own((held, lifeline)))
     }
 
-    /// A delivery that its worker extends.
+    /// Wraps a delivery that belongs to a worker, which takes care of extending its visibility timeout.
     pub(crate) fn for_worker(connection: &Connection, delivery: topics::Delivery) -> Self {
         let held = TrackedDelivery::new(delivery, Stage::HandedOut);
         Self(connection.own((held, connection.lifeline())))
@@ -152,7 +160,8 @@ impl Delivery {
         Ok(&self.0.get()?.0.delivery)
     }
 
-    /// A call that ends the delivery. After any other error than `Conflict` it is still kept, so the caller can try again.
+    /// Returns a call that settles the delivery by running `end`. If that fails with any error other than `Conflict`,
+    /// the delivery continues to be extended, so that the caller can retry.
     fn end<Ending>(&self, end: impl FnOnce(topics::Delivery) -> Ending) -> Result<Call>
     where
         Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
@@ -174,14 +183,15 @@ impl Delivery {
 
 #[pymethods]
 impl Delivery {
-    /// Marks it as the application's, and returns its message, attempts and id.
+    /// Marks the delivery as handed to the application, and returns its message, attempt count and id.
     fn hand_out(&self) -> Result<(Message, u32, String)> {
         let (held, _) = self.0.get()?;
         held.stage.send_replace(Stage::HandedOut);
         Ok((message((*held.delivery).clone()), held.delivery.attempts, held.delivery.id().to_string()))
     }
 
-    /// Marks it as one of the last that its consumer has handed out.
+    /// Marks the delivery as one of the most recent from its consumer, and returns a handle for reporting what happens
+    /// to that consumer.
     fn custody(&self) -> Result<Custody> {
         let held = Arc::clone(&self.0.get()?.0);
         let custody = Custody(ProcessLocal::new(self.0.runtime, held));
@@ -189,13 +199,14 @@ impl Delivery {
         Ok(custody)
     }
 
-    /// Whether the runtime still extends it.
+    /// Returns whether the runtime is still extending the delivery's visibility timeout.
     #[getter]
     fn is_kept(&self) -> Result<bool> {
         Ok(!self.0.get()?.1.is_finished())
     }
 
-    /// Ends the runtime's extensions, which would undo one that the application has chosen.
+    /// Stops extending the visibility timeout automatically. Automatic extensions would override a timeout set by the
+    /// application.
     fn let_go(&self) {
         if let Ok((held, _)) = self.0.get() {
             held.stage.send_replace(Stage::Finished);
@@ -211,7 +222,7 @@ impl Delivery {
                 let delivery = self.get()?.clone();
                 Ok(Call::done(async move { Ok(delivery.extend(time).await?) }))
             }
-            // The application's own clean-up must not fail because the runtime was quicker.
+            // The runtime already released the delivery. That must not make the application's own cleanup fail.
             _ if *self.0.get()?.0.stage.borrow() == Stage::Returned => Ok(Call::done(async { Ok(()) })),
             _ => self.end(async |delivery| delivery.release().await),
         }
@@ -222,7 +233,8 @@ impl Delivery {
     }
 }
 
-/// Tells the runtime what becomes of the code that has a delivery. Unlike a [`Delivery`], it does not keep the message hidden.
+/// A handle for notifying the runtime of what happens to the consumer or loop that holds a delivery. Unlike a
+/// [`Delivery`], it doesn't keep the message hidden from other consumers.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Custody(ProcessLocal<Arc<TrackedDelivery>>);
 
@@ -239,24 +251,27 @@ impl Custody {
 
 #[pymethods]
 impl Custody {
-    /// Its consumer is asked for further deliveries.
+    /// Records that the consumer was polled for more deliveries, so this delivery is no longer the most recent.
     fn supersede(&self) {
         self.change(|_| Stage::HandedOut);
     }
 
-    /// Its loop has ended.
+    /// Records that the loop that received the delivery has exited.
     fn leave(&self) {
         self.change(|_| Stage::LoopEnded);
     }
 
-    /// Its consumer is closed: cleanly, or with a generator whose caller may have crashed.
+    /// Records that the delivery's consumer was closed, either cleanly or along with a generator whose caller may have
+    /// crashed.
     fn close(&self, is_clean: bool) {
         self.change(|_| Stage::Closed { is_clean });
     }
 
-    /// An exception has closed its consumer: a failure, or a request to stop.
+    /// Records that an exception closed the delivery's consumer. The exception is a failure if `has_failed` is set, and
+    /// otherwise a request to stop.
     ///
-    /// Only the delivery whose loop it has ended is given up. Other threads may still work on the rest.
+    /// The runtime only stops extending the delivery if the exception interrupted its loop. Other threads may still be
+    /// processing the remaining deliveries.
     fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
             Stage::LoopEnded if has_failed => Stage::Finished,

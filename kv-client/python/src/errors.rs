@@ -1,22 +1,23 @@
-//! Errors on their way to Python, where they become the exceptions of `kv_client.errors`.
+//! Errors returned to Python, where they are converted to the exceptions in `kv_client.errors`.
 
 use kv_client::{ErrorKind, Outcome};
 use pyo3::prelude::*;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// An error of the client or of this crate. It holds no Python object, so the runtime's thread may have it.
+/// An error from the Rust client or from this crate. It contains no Python objects, so it is safe to hold on the
+/// runtime thread.
 #[derive(Clone, Debug)]
 pub(crate) struct Error {
     kind: ErrorKind,
     outcome: Outcome,
     message: String,
-    /// The client's own error, which may know more.
+    /// The underlying error from the Rust client, if any, which may carry more details.
     cause: Option<Box<kv_client::Error>>,
 }
 
 impl Error {
-    /// An error of a call that has had no effect.
+    /// Creates an error for a call that had no effect.
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, outcome: Outcome::NotApplied, message: message.into(), cause: None }
     }
@@ -33,7 +34,8 @@ impl Error {
         Self::new(ErrorKind::Internal, "the client has panicked; please report this").with_unknown_outcome("")
     }
 
-    /// The same error for a call that may have had an effect. The remark continues its message.
+    /// Marks the error's outcome as unknown, meaning that the call may have taken effect, and appends `remark` to the
+    /// message.
     pub(crate) fn with_unknown_outcome(mut self, remark: &str) -> Self {
         self.outcome = Outcome::Unknown;
         self.message.push_str(remark);
@@ -49,7 +51,7 @@ impl Error {
                 let message = format!("{} (it is not known whether the operation took effect)", self.message);
                 classes.getattr("OutcomeUnknown")?.call1((message,))?
             }
-            // The base class takes a kind that is newer than this package.
+            // Fall back to the base class for error kinds that are newer than this package.
             Outcome::NotApplied => {
                 classes.getattr(&kind).or_else(|_| classes.getattr("KvError"))?.call1((&self.message,))?
             }
@@ -69,13 +71,13 @@ impl Error {
 
 impl From<kv_client::Error> for Error {
     fn from(error: kv_client::Error) -> Self {
-        // This option has another name in Python.
+        // The option has a different name in the Python API.
         let message = error.message().replace("`bytes_max`", "`max_bytes`");
         Self { kind: error.kind(), outcome: error.outcome(), message, cause: Some(Box::new(error)) }
     }
 }
 
-/// Only a thread of Python may convert an error.
+/// Converts the error to a Python exception. This must only be called on a Python thread.
 impl From<Error> for PyErr {
     fn from(error: Error) -> Self {
         Python::attach(|py| error.exception(py).map_or_else(|failure| failure, Self::from_value))

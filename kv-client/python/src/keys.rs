@@ -1,4 +1,4 @@
-//! Reads and writes of keys, each on its own.
+//! Python bindings for reading and writing individual keys.
 
 use std::collections::HashMap;
 
@@ -16,7 +16,7 @@ use crate::{
     waiter::Call,
 };
 
-/// `put_many` and `delete_many` have so many writes under way.
+/// Maximum number of in-flight writes for one `put_many` or `delete_many` call.
 const CONCURRENT_WRITES_MAX: usize = 1_024;
 
 #[pyfunction]
@@ -100,7 +100,7 @@ pub(crate) fn delete(
     Ok(write(client, key.0.len(), delete, durability, timeout))
 }
 
-/// Without a time to live the key becomes permanent.
+/// Sets a new TTL on a key. If `ttl` is `None`, the key's TTL is removed and the key never expires.
 #[pyfunction]
 pub(crate) fn renew(
     client: &Client,
@@ -160,7 +160,7 @@ pub(crate) fn put_many(
     timeout: Option<Time>,
 ) -> PyResult<Call> {
     let (items, bytes) = items_of(items, |(key, value): &(Key, Value)| key.0.len() + value.0.len())?;
-    // The writes overtake each other, so only the last value of a key is sent.
+    // The writes run concurrently and may be reordered, so send only the last value for each key.
     let values: HashMap<_, _> = items.into_iter().map(|(key, value)| (key.0, value.0)).collect();
     check_none_is_empty(values.keys())?;
 
@@ -177,14 +177,14 @@ pub(crate) fn delete_many(client: &Client, keys: &Bound<'_, PyList>, timeout: Op
     let (keys, bytes) = items_of(keys, |key: &Key| key.0.len())?;
     check_none_is_empty(keys.iter().map(|key| &key.0))?;
 
-    // Only a sync delete tells whether the key has existed.
+    // Only a sync delete reports whether the key existed.
     let sync = Some(Durability(kv_client::Durability::Sync));
     let client = client.get()?;
     let deletes = keys.into_iter().map(move |key| with_options(client.delete(key.0), sync, timeout));
     Ok(Call::with_bytes(bytes, write_all(deletes)))
 }
 
-/// The client would refuse such a key only after it has written others.
+/// Rejects a batch that contains an empty key. The Rust client would only reject that key after writing others.
 fn check_none_is_empty<'a>(mut keys: impl Iterator<Item = &'a bytes::Bytes>) -> Result<()> {
     if keys.any(|key| key.is_empty()) {
         return Err(Error::invalid("one of the keys is empty; a key has at least 1 byte"));
@@ -192,8 +192,8 @@ fn check_none_is_empty<'a>(mut keys: impl Iterator<Item = &'a bytes::Bytes>) -> 
     Ok(())
 }
 
-/// Returns the number of writes that have changed a key. After a failure it begins no further write, but those under
-/// way still end, since they decide the outcome.
+/// Runs the writes concurrently and returns how many of them changed a key. After a failure, no new writes are started,
+/// but in-flight writes are awaited because they determine the outcome.
 async fn write_all<What>(mut writes: impl Iterator<Item = Change<What>>) -> Result<u64> {
     let mut under_way = FuturesUnordered::new();
     let mut changed = 0;
@@ -234,7 +234,8 @@ fn write<What: 'static>(
     durability: Option<Durability>,
     timeout: Option<Time>,
 ) -> Call {
-    // The store in memory commits every write at once. A test must still get the receipt that a cluster would give.
+    // The in-memory store commits every write immediately, but a test must still get the receipt that a cluster would
+    // return.
     let feigns_async = client.is_in_memory() && matches!(durability, Some(Durability(kv_client::Durability::Async)));
     let change = with_options(change, durability, timeout);
 
@@ -248,7 +249,8 @@ fn write<What: 'static>(
     })
 }
 
-/// Revision, durability, token, and the previous entry or the reason for its absence.
+/// A write receipt as passed to Python: revision, durability, async write token, previous entry, and a string that says
+/// whether the previous entry is known.
 type Receipt = (Option<u64>, &'static str, Option<(u64, u64, u64)>, Option<Entry>, &'static str);
 
 fn receipt(receipt: kv_client::Receipt) -> Receipt {

@@ -1,16 +1,19 @@
-//! The native part of the Python package: the module `kv_client._native`. Applications use the classes in `kv_client/`.
+//! The native part of the Python package: the `kv_client._native` module. Applications use the classes in `kv_client/`
+//! instead.
 //!
-//! Retries, sessions and routing stay in kv-client. This crate only carries calls to it and results back:
+//! Retries, sessions and routing are handled by kv-client. This crate only forwards calls to it and returns the
+//! results:
 //!
-//! 1. A function checks its arguments, copies them into Rust values, and returns a [`Call`](waiter::Call).
-//! 2. A [`Waiter`](waiter::Waiter) starts the call as a task on the process's [runtime].
-//! 3. The task adds its result to the waiter's list, and writes a byte to the waiter's socket.
-//! 4. Python, which has waited on that socket, takes the list.
+//! 1. A function validates its arguments, copies them into Rust values, and returns a [`Call`](waiter::Call).
+//! 2. A [`Waiter`](waiter::Waiter) spawns the call as a task on the process's [runtime].
+//! 3. The task appends its result to the waiter's list and writes a byte to the waiter's socket.
+//! 4. Python, which is waiting on that socket, takes the results from the list.
 //!
-//! Invariant: the runtime's thread never touches Python, and holds no Python object. And no function here waits, or runs
-//! Python code of this package. Both would crash a process whose interpreter ends meanwhile.
+//! Invariant: the runtime thread never calls into Python or holds a Python object, and no function here blocks or runs
+//! this package's Python code. Breaking either rule would crash a process whose interpreter shuts down at the same
+//! time.
 
-// Each module imports only those before it.
+// Modules are listed in dependency order: each imports only those above it.
 mod errors;
 mod poison;
 

@@ -1,4 +1,4 @@
-//! Locks and elections.
+//! Python bindings for distributed locks and leader elections.
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ pub(crate) fn lock(
     Ok(Call::new(async move { connection.stoppable(contend).await }))
 }
 
-/// An item is a tuple of the leader's entry alone, since that may be `None`.
+/// Returns a call that opens a stream of an election's leaders. Each item is a one-element tuple that holds the
+/// leader's entry, because the entry may be `None` and a stream item may not.
 #[pyfunction]
 pub(crate) fn observe(client: &Client, name: Key) -> Result<Call> {
     let connection = client.connection()?;
@@ -57,7 +58,7 @@ pub(crate) fn observe(client: &Client, name: Key) -> Result<Call> {
     }))
 }
 
-/// A lock that is held. If Python collects it, the lock is released in the background.
+/// A guard for a held lock. If Python garbage-collects the guard, the lock is released in the background.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Guard {
     name: bytes::Bytes,
@@ -67,7 +68,8 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Gives the guard to a transaction that it fences.
+    /// Passes the lock guard to `add`, which uses it to fence a transaction. Fails with `Conflict` if the lock was
+    /// already released.
     pub(crate) fn fence<R>(&self, add: impl FnOnce(&LockGuard) -> R) -> Result<R> {
         let added = self.guard.get()?.peek(|guard| add(guard));
         added.ok_or_else(|| self.conflict("is released, so it fences no transaction; nothing was written"))
@@ -91,7 +93,7 @@ impl Guard {
         Ok(self.guard.get()?.peek(|guard| guard.is_lost()).unwrap_or(true))
     }
 
-    /// Returns whether the lock was lost or released in time.
+    /// Waits until the lock is lost or released. The call returns whether that happened before the timeout.
     fn wait_lost(&self, time: Option<Time>) -> Result<Call> {
         let lost = self.guard.get()?.peek(|guard| guard.lost());
         Ok(Call::new(async move {

@@ -1,4 +1,4 @@
-//! The client's warnings, which wait here until a thread of Python gives them to `logging`.
+//! A buffer for the client's warnings, which holds them until a Python thread forwards them to `logging`.
 
 use std::{
     cell::OnceCell,
@@ -16,15 +16,17 @@ use tracing::{
 
 use crate::poison::locked;
 
-/// So many warnings wait. A further one replaces the oldest, and Python learns how many it has missed.
+/// Maximum number of buffered warnings. When the buffer is full, the oldest warning is dropped, and the number of
+/// dropped warnings is reported to Python.
 const WARNINGS_MAX: usize = 256;
 
 thread_local! {
-    /// Each runtime has its own log, since the child of a fork may find that of its parent locked.
+    /// The warning log of the runtime on this thread. Each runtime has its own, because a forked child may inherit its
+    /// parent's log in a locked state.
     static LOG: OnceCell<&'static Log> = const { OnceCell::new() };
 }
 
-/// Wakes a thread of Python, so that a warning does not wait for the end of a long call.
+/// Wakes a Python thread when a warning is logged, so that the warning is not delayed until a slow call finishes.
 pub(crate) trait Listener: Send + Sync {
     fn wake(&self);
 }
@@ -42,13 +44,14 @@ struct PendingWarnings {
 }
 
 impl Log {
-    /// A log that lasts as long as its process.
+    /// Creates a warning log that lives for the rest of the process, and installs the global `tracing` subscriber if
+    /// none is set.
     pub(crate) fn start() -> &'static Self {
         let _or_an_ancestor_has_set_it = tracing::subscriber::set_global_default(Collector);
         Box::leak(Box::default())
     }
 
-    /// Collects the warnings of this thread.
+    /// Routes warnings emitted on the current thread to this log.
     pub(crate) fn attach(&'static self) {
         LOG.with(|log| _ = log.set(self));
     }
@@ -80,7 +83,7 @@ impl Log {
     }
 }
 
-/// Takes the warnings of kv's crates, and no spans.
+/// A `tracing` subscriber that collects warnings and errors from kv's crates and ignores spans.
 struct Collector;
 
 impl Subscriber for Collector {
@@ -114,7 +117,7 @@ impl Subscriber for Collector {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The message of a warning, and then its other fields.
+/// The formatted parts of a warning: its message, followed by its other fields.
 #[derive(Default)]
 struct Line(Vec<String>);
 

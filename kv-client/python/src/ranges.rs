@@ -1,4 +1,4 @@
-//! Operations on ranges of keys: scans, counts, watches, and local copies.
+//! Python bindings for operations on key ranges: scans, counts, watches and watched maps.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
     waiter::Call,
 };
 
-/// A prefix, and within it the first key and the end.
+/// A key range, given as a prefix and optional start and end keys within that prefix.
 pub(crate) type Bounds = (Key, Option<Key>, Option<Key>);
 
 pub(crate) fn keys_of((prefix, start, end): Bounds) -> Keys {
@@ -62,7 +62,8 @@ pub(crate) fn items_of_scan(
     stream::unfold(scanning, ResumableScan::next)
 }
 
-/// A scan that goes on behind its last key after an error that may pass. The client's own scan ends there.
+/// A scan that resumes after the last returned key when it hits a transient error. The Rust client's scan would stop at
+/// the error.
 struct ResumableScan {
     scan: Scan,
     after: Bytes,
@@ -143,7 +144,8 @@ pub(crate) fn watch(
     }))
 }
 
-/// An event is the name of its class, with key, value and revision.
+/// Returns the next event of a watch as a stream item: a tuple of the event's Python class name, key, value and
+/// revision.
 async fn next_event(mut watching: Watching) -> Option<(kv_client::Result<Item>, Watching)> {
     let item = watching.next().await?.map(|event| {
         let (name, key, value, revision) = match event {
@@ -198,7 +200,7 @@ impl WatchedMap {
         self.peek(|map| map.snapshot().len())
     }
 
-    /// Whether it belongs to the parent of a fork.
+    /// Returns whether the map was inherited from the parent process through a fork.
     #[getter]
     fn is_inherited(&self) -> bool {
         self.0.get().is_err()
@@ -209,13 +211,13 @@ impl WatchedMap {
         Ok(entries.into_iter().map(|(key, found)| (Data(key), entry(found))).collect())
     }
 
-    /// Raises the reason why the copy may be out of date.
+    /// Raises the error that may have left the local copy out of date, if there is one.
     fn check(&self) -> Result<()> {
         self.peek(|map| map.error())?.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Waits for a change since [`Self::mark_seen`], and returns whether one has come in time. The mark is a step of its
-    /// own, so that a call which is cancelled misses no change.
+    /// Waits for a change since the last [`Self::mark_seen`]. The call returns whether a change arrived before the
+    /// timeout. Marking changes as seen is a separate step, so that a cancelled call doesn't miss a change.
     fn changed(&self, time: Option<Time>) -> Result<Call> {
         let mut map = self.peek(|map| map.clone())?;
         let lifeline = self.0.get()?.lifeline.clone();

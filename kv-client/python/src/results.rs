@@ -1,4 +1,4 @@
-//! Results on their way to Python. They arrive as plain tuples, from which `kv_client` makes its classes.
+//! Results returned to Python. They are passed as plain tuples, from which `kv_client` builds its own classes.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_client::topics;
 use pyo3::{IntoPyObjectExt, prelude::*, types::PyBytes};
 
-/// A result that a thread of Python can convert.
+/// A call result that can be converted to a Python object on a Python thread.
 pub(crate) trait Reply: Send + Sync + 'static {
     fn into_python(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>>;
 }
@@ -17,7 +17,7 @@ impl<T: for<'py> IntoPyObject<'py> + Send + Sync + 'static> Reply for T {
     }
 }
 
-/// Becomes `bytes`.
+/// Binary data that converts to a Python `bytes` object.
 pub(crate) struct Data(pub(crate) Bytes);
 
 impl<'py> IntoPyObject<'py> for Data {
@@ -30,21 +30,22 @@ impl<'py> IntoPyObject<'py> for Data {
     }
 }
 
-/// Value and revision.
+/// A key's entry as passed to Python: value and revision.
 pub(crate) type Entry = (Data, u64);
 
 pub(crate) fn entry(entry: kv_client::Entry) -> Entry {
     (Data(entry.value), entry.revision.0)
 }
 
-/// Value, revision, key, and the seconds that are left.
+/// An entry and its key as passed to Python: value, revision, key and remaining TTL in seconds.
 pub(crate) type KeyEntry = (Data, u64, Data, Option<f64>);
 
 pub(crate) fn key_entry(entry: kv_client::KeyEntry) -> KeyEntry {
     (Data(entry.value), entry.revision.0, Data(entry.key), entry.ttl.map(|ttl| ttl.as_secs_f64()))
 }
 
-/// Value, key, partition, offset, time, and the reason of its death.
+/// A topic message as passed to Python: value, key, partition, offset, timestamp, and the reason it was dead-lettered,
+/// if it was.
 pub(crate) type Message = (Data, Option<Data>, u32, u64, Option<f64>, Option<String>);
 
 pub(crate) fn message(message: topics::Message) -> Message {
@@ -52,14 +53,15 @@ pub(crate) fn message(message: topics::Message) -> Message {
     (Data(message.value), message.key.map(Data), message.partition, message.offset, time, message.reason)
 }
 
-/// Partition, offset, whether it is delayed, and whether it is a duplicate.
+/// The result of a publish as passed to Python: partition, offset, whether the message is delayed, and whether it is a
+/// duplicate.
 pub(crate) type Published = (u32, u64, bool, bool);
 
 pub(crate) fn published(published: topics::Published) -> Published {
     (published.partition, published.offset, published.is_delayed, published.is_duplicate)
 }
 
-/// The seconds since 1970.
+/// Converts a time to seconds since the Unix epoch.
 pub(crate) fn timestamp(time: SystemTime) -> f64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }

@@ -1,8 +1,9 @@
-//! The thread that runs the calls of a process, and the rule that keeps a fork safe.
+//! The background thread that runs a process's calls, and the rules that make forking safe.
 //!
-//! The child of a fork has its parent's memory and sockets, but not this thread. If it used its parent's sessions, a
-//! shard would take its writes for repetitions and drop them. So each process starts its own runtime, and every value that
-//! belongs to a runtime is [`ProcessLocal`]. That compares process ids, since a server such as uWSGI may fork without hooks.
+//! A forked child inherits its parent's memory and sockets, but not this thread. If the child reused its parent's
+//! sessions, shards would mistake its writes for retries and drop them. Each process therefore starts its own runtime,
+//! and every value that belongs to a runtime is wrapped in [`ProcessLocal`]. That type detects a fork by comparing
+//! process ids, because servers such as uWSGI may fork without running fork hooks.
 
 use std::{
     future::pending,
@@ -28,49 +29,51 @@ use crate::{
     poison::locked,
 };
 
-// Cargo drops the flags of pyproject.toml if it finds others. kv-client/Cargo.toml says why a wheel needs this one.
+// Cargo ignores the flags in pyproject.toml if Rust flags are set elsewhere. kv-client/Cargo.toml explains why a wheel
+// needs this flag.
 #[allow(unexpected_cfgs, reason = "only the build of a wheel sets it")]
 const _: () = assert!(
     option_env!("KV_BUILDS_WHEEL").is_none() || cfg!(kv_without_signals),
     "your Rust flags replace those of this package; add `--cfg kv_without_signals` to RUSTFLAGS, or wherever you set them"
 );
 
-/// Most calls that a process has under way. A further one raises `Overloaded`.
+/// Maximum number of in-flight calls per process. Additional calls raise `Overloaded`.
 const CALLS_MAX: usize = 65_536;
 
-/// The runtime of this process, or of an ancestor. Only threads that hold the GIL lock it, so no fork finds it locked.
+/// The most recently started runtime, which belongs to this process or to an ancestor. Only threads that hold the GIL
+/// lock this mutex, so a forked child never inherits it locked.
 static LATEST: Mutex<Option<&'static Runtime>> = Mutex::new(None);
 
-/// The reason for which a background task ends.
+/// The reason a background task is being stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// Its Python object, or its caller, needs it no more.
+    /// The Python object or caller that owns the task no longer needs it.
     Owner,
     ClientClosed,
-    /// An exception has ended the client's `with` block, or the program.
+    /// An exception terminated the client's `with` block or the program.
     ProgramFailed,
-    /// The program ends, and Python does not tell with which status.
+    /// The program is exiting, and Python doesn't report the exit status.
     ProgramEnded,
 }
 
-/// It lasts as long as its process.
+/// The Tokio runtime that runs a process's calls, along with other per-process state. It is never shut down.
 pub(crate) struct Runtime {
     process_id: u32,
     pub(crate) handle: Handle,
     pub(crate) log: &'static Log,
     calls: AtomicUsize,
     argument_bytes: AtomicUsize,
-    /// The signals by which an exit closes each connection.
+    /// The close signal of each connection, used to close all connections when the program exits.
     pub(crate) connections: Mutex<Vec<Arc<watch::Sender<Option<StopReason>>>>>,
 }
 
 impl Runtime {
-    /// The runtime of this process, if it has one yet.
+    /// Returns the runtime of the current process, or `None` if it has not been started.
     pub(crate) fn running() -> Option<&'static Self> {
         locked(&LATEST).filter(|runtime| runtime.is_in_current_process())
     }
 
-    /// The runtime of this process. The first call starts it.
+    /// Returns the runtime of the current process, starting it on first use.
     pub(crate) fn current() -> Result<&'static Self> {
         if let Some(runtime) = Self::running() {
             return Ok(runtime);
@@ -95,7 +98,8 @@ impl Runtime {
         self.process_id == process::id()
     }
 
-    /// Counts a call as under way, until the permit is dropped.
+    /// Admits a call with `bytes` of arguments, which counts as in flight until the permit is dropped. Fails with
+    /// `Overloaded` if the process is at its limit of calls or bytes.
     pub(crate) fn admit(&'static self, bytes: usize) -> Result<Permit> {
         let earlier_calls = self.calls.fetch_add(1, Ordering::Relaxed);
         let earlier_bytes = self.argument_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -110,12 +114,14 @@ impl Runtime {
     }
 }
 
-/// Only a runtime with one thread paces writers, which fills their messages.
+/// Starts the runtime on a background thread. The runtime is single-threaded because only then does the Rust client
+/// pace writes into larger batches.
 fn start_thread(log: &'static Log) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
 
-    // The thread inherits this mask. A signal that it took would interrupt no wait of Python.
+    // The new thread inherits this mask. A signal delivered to that thread would not interrupt a blocking call in
+    // Python.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
     let spawned = thread::Builder::new().name("kv-client".to_owned()).spawn(move || {
         log.attach();
@@ -138,10 +144,11 @@ impl Drop for Permit {
     }
 }
 
-/// A value that only the process of its runtime may use or drop.
+/// A value that may only be used or dropped in the process that started its runtime. In a forked child, access fails
+/// and the value is leaked.
 pub(crate) struct ProcessLocal<T> {
     pub(crate) runtime: &'static Runtime,
-    /// `None` only during the drop.
+    /// The wrapped value. This is only `None` while the wrapper is being dropped.
     value: Option<T>,
 }
 
@@ -164,7 +171,8 @@ impl<T> Drop for ProcessLocal<T> {
             let _entered = self.runtime.handle.enter();
             self.value = None;
         } else {
-            // A drop could wait for a mutex that the missing thread holds, or wake the parent's runtime.
+            // Dropping the value could block on a mutex held by the runtime thread, which doesn't exist in this
+            // process, or wake the parent's runtime.
             std::mem::forget(self.value.take());
         }
     }

@@ -1,4 +1,4 @@
-//! Snapshots.
+//! Python bindings for snapshot reads.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ use crate::{
     waiter::Call,
 };
 
-/// Without a prefix, the first key and the end lie within the snapshot's own range.
+/// A key range to read from a snapshot: an optional prefix, start key and end key. Without a prefix, the start and end
+/// keys narrow the snapshot's own range.
 type InnerBounds = (Option<Key>, Option<Key>, Option<Key>);
 
 #[pyfunction]
@@ -34,7 +35,8 @@ pub(crate) fn snapshot(client: &Client, bounds: Bounds, timeout: Option<Time>) -
     }))
 }
 
-/// If Python collects it, it is closed in the background once its scans have ended.
+/// An open snapshot. If Python garbage-collects it, the snapshot is closed in the background once its scans have
+/// finished.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Snapshot(ProcessLocal<OpenSnapshot>);
 
@@ -92,10 +94,11 @@ impl Snapshot {
         Ok(totals(open.snapshot()?.count(open.keys(bounds)), timeout))
     }
 
-    /// `None` in the child of a fork, which leaves its parent's snapshot open.
+    /// Closes the snapshot, and returns a call that waits for the close to finish. In a forked child, returns `None`
+    /// and leaves the parent's snapshot open.
     fn close(&self) -> Option<Call> {
         let lifeline = self.0.get().ok()?.snapshot.lifeline.clone();
-        // It is closed even if the call is cancelled before it starts.
+        // Cancel the lifeline now, so that the snapshot is closed even if the call is cancelled before it starts.
         lifeline.cancel();
         Some(Call::done(async move {
             lifeline.close().await;

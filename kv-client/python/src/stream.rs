@@ -1,6 +1,7 @@
-//! Scans, watches and the like: a task reads ahead into a buffer, and Python takes the items from there.
+//! Streams for scans, watches and similar operations. A background task reads ahead into a buffer, from which Python
+//! takes the items.
 //!
-//! Invariant: a call only waits for the buffer, and carries no item. So a call that is cancelled loses nothing.
+//! Invariant: a call only waits for the buffer and never carries an item, so cancelling a call loses nothing.
 
 use std::{collections::VecDeque, fmt::Display, panic::AssertUnwindSafe, pin::pin};
 
@@ -18,22 +19,24 @@ use crate::{
     waiter::Call,
 };
 
-/// With so many items or bytes in the buffer, the task pauses until Python has taken them all.
+/// Maximum number of buffered items. Once the buffer reaches this limit or `BYTES_MAX`, the read-ahead task pauses
+/// until Python has emptied it.
 const ITEMS_MAX: usize = 256;
 const BYTES_MAX: usize = 1 << 20;
 
-/// The token of a watch, or the position of a subscriber.
+/// A position from which a stream can be resumed: a watch token or a subscriber position.
 pub(crate) type ResumePosition = Box<dyn Display + Send + Sync>;
 
 pub(crate) struct Item {
     value: Box<dyn Reply>,
     bytes: usize,
-    /// The place behind this item.
+    /// The position from which to resume the stream after this item.
     place: Option<ResumePosition>,
 }
 
 impl Item {
-    /// The value must not become `None` in Python.
+    /// Creates a stream item that accounts for `bytes` in the buffer. `value` must not convert to Python's `None`,
+    /// which means that no item is available.
     pub(crate) fn new(bytes: usize, value: impl Reply) -> Self {
         Self { value: Box::new(value), bytes, place: None }
     }
@@ -48,9 +51,10 @@ struct Buffer {
     items: VecDeque<Result<Item>>,
     bytes: usize,
     is_full: bool,
-    /// Follows the items. An error here is raised by each further read, so that nobody takes it for the end.
+    /// How the stream ended, reported after all buffered items. An error is raised by every subsequent read, so that it
+    /// can't be mistaken for a normal end of stream.
     end: Option<Result<()>>,
-    /// The place behind the last item that Python has taken.
+    /// The resume position after the last item that Python took.
     place: Option<ResumePosition>,
 }
 
@@ -63,7 +67,7 @@ struct StreamState {
 }
 
 impl Stream {
-    /// Starts to read a source. If that goes on after an error, so does the stream.
+    /// Spawns a task that reads ahead from `source`. If the source continues after an error, so does the stream.
     pub(crate) fn start(
         connection: &Connection,
         place: Option<ResumePosition>,
@@ -86,7 +90,8 @@ impl Stream {
         Self(connection.own(reading))
     }
 
-    /// The same for a source that would skip an item if it were read on after an error.
+    /// Like `start`, but ends the stream at the first error. Use this for sources that would skip an item if polled
+    /// again after an error.
     pub(crate) fn until_error(
         connection: &Connection,
         source: impl futures_util::Stream<Item = kv_client::Result<Item>> + Send + 'static,
@@ -99,7 +104,8 @@ impl Stream {
     }
 }
 
-/// It pauses only between two items. A read that began and was not polled would miss its deadline.
+/// Reads items from `source` into the buffer, pausing while the buffer is full. It only pauses between items, because
+/// an in-flight read that is not polled would miss its deadline.
 async fn read_ahead(
     source: impl futures_util::Stream<Item = kv_client::Result<Item>>,
     buffer: &watch::Sender<Buffer>,
@@ -126,7 +132,7 @@ async fn read_ahead(
 
 #[pymethods]
 impl Stream {
-    /// The next item; `None` if there is none now.
+    /// Takes the next item from the buffer without blocking. Returns `None` if no item is available.
     fn pop(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
         let mut popped = None;
         self.0.get()?.buffer.send_if_modified(|buffer| {
@@ -139,26 +145,26 @@ impl Stream {
                 None => buffer.end.clone().and_then(Result::err).map(Err),
             };
 
-            // Only then is the task woken.
+            // Wake the read-ahead task only when a full buffer has been emptied.
             buffer.items.is_empty() && std::mem::take(&mut buffer.is_full)
         });
         popped.transpose()?.map(|value| value.into_python(py)).transpose()
     }
 
-    /// Whether no further item will come.
+    /// Returns whether the stream ended normally and all of its items were taken.
     #[getter]
     fn is_ended(&self) -> Result<bool> {
         let buffer = self.0.get()?.buffer.borrow();
         Ok(buffer.items.is_empty() && matches!(buffer.end, Some(Ok(()))))
     }
 
-    /// The token or position behind the items that were taken.
+    /// Returns the watch token or subscriber position from which to resume after the items taken so far.
     #[getter]
     fn place(&self) -> Result<String> {
         Ok(self.0.get()?.buffer.borrow().place.as_ref().map(ToString::to_string).unwrap_or_default())
     }
 
-    /// Waits until there is an item, or the stream has ended.
+    /// Returns a call that waits until an item is available or the stream ends.
     fn wait(&self, time: Option<Time>) -> Result<Call> {
         let mut changes = self.0.get()?.buffer.subscribe();
         Ok(Call::done(async move {
@@ -169,7 +175,8 @@ impl Stream {
         }))
     }
 
-    /// Ends the stream, and drops the items that were not taken. Only for an endless stream is that a regular end.
+    /// Closes the stream and drops any buffered items. For an endless stream this is a normal end. For any other stream
+    /// that was not read to the end, later reads fail.
     fn close(&self, is_endless: bool) {
         let Ok(reading) = self.0.get() else { return };
         reading.buffer.send_modify(|buffer| {
@@ -185,7 +192,7 @@ impl Stream {
     }
 }
 
-/// The result of a future; `None` if the time passes first.
+/// Awaits a future with an optional timeout. Returns `None` if the timeout elapses first.
 pub(crate) async fn with_timeout<T>(time: Option<Time>, future: impl Future<Output = T>) -> Option<T> {
     match time {
         Some(time) => timeout(time.0, future).await.ok(),

@@ -1,4 +1,4 @@
-//! The store in memory, for the tests of applications.
+//! Python bindings for the in-memory store that applications use in their tests.
 
 use kv_client::{ErrorKind, Outcome, testing::Failure};
 use pyo3::prelude::*;
@@ -42,7 +42,8 @@ impl MemoryKv {
         Ok(Client::in_memory(ProcessLocal::new(self.0.runtime, self.0.get()?.clone())))
     }
 
-    /// Without a number of times, the operations fail until [`Self::heal`].
+    /// Injects a failure into matching operations. If `times` is `None`, they keep failing until [`Self::heal`] is
+    /// called.
     fn fail(
         &self,
         kind: Text,

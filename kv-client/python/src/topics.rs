@@ -1,4 +1,4 @@
-//! Topics: their settings, publishes and subscribers.
+//! Python bindings for topics: configuration, publishing and subscribing.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -25,7 +25,8 @@ pub(crate) fn topics(client: &Client, prefix: Text) -> Result<Call> {
     Ok(Call::new(async move { Ok(client.topics_with_prefix(&prefix.0).await?) }))
 }
 
-/// Returns whether it has created the topic. An existing one is an error, unless `if_absent` is set.
+/// Creates a topic. The call returns whether the topic was newly created. It fails if the topic already exists, unless
+/// `if_absent` is set.
 #[pyfunction]
 pub(crate) fn create_topic(
     client: &Client,
@@ -63,7 +64,8 @@ pub(crate) fn purge_topic(client: &Client, name: Text) -> Result<Call> {
     Ok(Call::new(async move { Ok(topic.purge().await?) }))
 }
 
-/// Returns its options, its partitions, and its groups over all partitions.
+/// Describes a topic. The call returns the topic's options, the status of each partition, and the status of each
+/// consumer group summed over all partitions.
 #[pyfunction]
 pub(crate) fn describe_topic(client: &Client, name: Text) -> Result<Call> {
     let topic = client.topic(name)?;
@@ -124,7 +126,8 @@ pub(crate) fn history(
     }))
 }
 
-/// An item has value, key, partition, and the seconds until it is due.
+/// Returns a call that opens a stream of a topic's delayed messages. Each item is a tuple of value, key, partition and
+/// seconds until the message is due.
 #[pyfunction]
 pub(crate) fn delayed(client: &Client, name: Text) -> Result<Call> {
     let connection = client.connection()?;
@@ -137,7 +140,8 @@ pub(crate) fn delayed(client: &Client, name: Text) -> Result<Call> {
     }))
 }
 
-/// An item is either a message, or a partition with the number of its dropped messages.
+/// Returns a subscriber's next stream item: either a message, or a tuple of a partition and the number of messages
+/// dropped from it.
 async fn next_received(mut subscriber: Subscriber) -> Option<(kv_client::Result<Item>, Subscriber)> {
     let item = subscriber.next().await?.map(|received| {
         let item = match received {
@@ -149,7 +153,8 @@ async fn next_received(mut subscriber: Subscriber) -> Option<(kv_client::Result<
     Some((item, subscriber))
 }
 
-/// A text as the command line takes it, an offset, or a tuple with the seconds since 1970.
+/// Parses a start position in a topic: a string in the command-line format, an offset, or a one-element tuple with a
+/// Unix timestamp in seconds.
 pub(crate) fn start_of(start: &Bound<'_, PyAny>) -> PyResult<Start> {
     if start.is_instance_of::<PyString>() {
         return Ok(start.extract::<Text>()?.0.parse().map_err(Error::from)?);
@@ -161,7 +166,7 @@ pub(crate) fn start_of(start: &Bound<'_, PyAny>) -> PyResult<Start> {
     Ok(Start::Offset(start.extract::<Unsigned>()?.0))
 }
 
-/// The defaults, with the options that the caller has named.
+/// Builds topic options from the caller's keyword arguments, using the defaults for any that are not given.
 fn options_of(named: &Bound<'_, PyDict>) -> PyResult<TopicOptions> {
     let mut options = TopicOptions::default();
     for (name, value) in named {
@@ -193,7 +198,7 @@ fn when_full_of(word: &str) -> Result<WhenFull> {
     }
 }
 
-/// Becomes a dictionary that [`options_of`] takes.
+/// Topic options that convert to a Python dictionary, in the format accepted by [`options_of`].
 #[derive(IntoPyObject)]
 struct Options {
     partitions: u32,
@@ -235,7 +240,8 @@ fn group(status: GroupStatus) -> Group {
     (status.name, status.waiting, status.pending, status.dead)
 }
 
-/// Its numbers in the order of their fields, the time of its oldest message, and its groups.
+/// Converts a partition's status to a tuple for Python: its counters in field order, the timestamp of its oldest
+/// message, and its consumer groups.
 fn partition(status: PartitionStatus) -> ([u64; 7], Option<f64>, Vec<Group>) {
     let PartitionStatus { first, next, messages, bytes, dropped, delayed, delayed_bytes, oldest, groups, .. } = status;
     let numbers = [first, next, messages, bytes, dropped, delayed, delayed_bytes];

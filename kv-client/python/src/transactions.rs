@@ -1,4 +1,4 @@
-//! Transactions: their steps, and the rounds of one that a Python function decides.
+//! Python bindings for transactions: individual steps, and interactive transactions driven by a Python function.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +19,7 @@ use crate::{
     waiter::Call,
 };
 
-/// A step of a transaction, with checked arguments. It stays on the threads of Python.
+/// One step of a transaction, with validated arguments. A step never leaves Python's threads.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Step(Action);
 
@@ -121,7 +121,8 @@ impl Action {
     }
 }
 
-/// Returns the revisions of the writes, the results of the gets, and the place of a published message.
+/// Runs a list of steps as one transaction. The call returns the revisions of the writes, the results of the gets, and
+/// the position of the published message, if any.
 #[pyfunction]
 pub(crate) fn transact(client: &Client, steps: &Bound<'_, PyList>, timeout: Option<Time>) -> PyResult<Call> {
     let mut transaction = Transaction::new();
@@ -141,8 +142,9 @@ pub(crate) fn transact(client: &Client, steps: &Bound<'_, PyList>, timeout: Opti
     }))
 }
 
-/// A transaction that a Python function decides. The client's closure hands each run to Python, and awaits its verdict.
-/// So the function runs on its caller's thread, and the client decides about further runs.
+/// An interactive transaction whose body is a Python function. The closure given to the Rust client hands each attempt
+/// to Python and awaits the result. The function therefore runs on the calling thread, while the Rust client decides
+/// whether to retry.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Interactive(ProcessLocal<Arc<RunState>>);
 
@@ -153,18 +155,19 @@ struct RunState {
 
 struct Run {
     txn: Arc<Txn>,
-    /// Takes whether the function has succeeded. Dropping it counts as a failure.
+    /// Reports whether the Python function succeeded. Dropping the sender counts as a failure.
     result_sender: oneshot::Sender<bool>,
 }
 
-/// At most one waits at a time, since each needs an answer or is the last.
+/// An event sent from the transaction task to Python. At most one is queued at a time, because each event either needs
+/// a reply or is the last.
 enum Event {
     Run(Run),
     End(Result<()>),
 }
 
 enum RunError {
-    /// Python has the exception.
+    /// The Python function raised an exception, which is kept on the Python side.
     Function,
     Client(kv_client::Error),
 }
@@ -201,7 +204,8 @@ impl Interactive {
         Ok(Self(connection.own(Arc::new(RunState { current: Mutex::default(), events: received.into() }))))
     }
 
-    /// Ends the current run, if there is one. Returns whether the function has to run.
+    /// Finishes the current attempt of the transaction, if any. The call returns whether the Python function must be
+    /// run for a new attempt.
     fn next_run(&self, has_succeeded: bool) -> Result<Call> {
         let runs = Arc::clone(self.0.get()?);
         Ok(Call::new(async move {

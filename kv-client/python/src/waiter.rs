@@ -1,4 +1,4 @@
-//! Calls, and the waiters through which their results reach Python.
+//! Calls, and the waiters that deliver their results to Python.
 
 use std::{
     collections::HashMap,
@@ -24,7 +24,7 @@ use crate::{
 
 type CallResult = Result<Box<dyn Reply>>;
 
-/// An operation with checked arguments. Nothing happens until a waiter starts it.
+/// An operation with validated arguments. It does nothing until a waiter starts it.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Call {
     work: Mutex<Option<BoxFuture<'static, CallResult>>>,
@@ -32,7 +32,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// A call whose arguments are too small to count.
+    /// Creates a call whose arguments are too small to count towards the limit on in-flight bytes.
     pub(crate) fn new<T: Reply>(work: impl Future<Output = Result<T>> + Send + 'static) -> Self {
         Self::with_bytes(0, work)
     }
@@ -42,13 +42,14 @@ impl Call {
         Self { work: Mutex::new(Some(work)), argument_bytes: bytes }
     }
 
-    /// A call without a result. PyO3 would turn `()` into an empty tuple.
+    /// Creates a call that returns `None` to Python. PyO3 would convert `()` to an empty tuple.
     pub(crate) fn done(work: impl Future<Output = Result<()>> + Send + 'static) -> Self {
         Self::new(work.map_ok(|()| None::<bool>))
     }
 }
 
-/// A call that only takes this time. It wakes a waiter whose event loop has no timers of its own.
+/// Returns a call that completes after the given time. This is used to wake a waiter whose event loop has no timers of
+/// its own.
 #[pyfunction]
 pub(crate) fn sleep(time: Time) -> Call {
     Call::done(async move {
@@ -57,19 +58,20 @@ pub(crate) fn sleep(time: Time) -> Call {
     })
 }
 
-/// The client's warnings since the last call of this function.
+/// Returns the warnings that the client logged since this function was last called.
 #[pyfunction]
 pub(crate) fn take_warnings() -> Vec<String> {
     Runtime::running().map(|runtime| runtime.log.take()).unwrap_or_default()
 }
 
-/// Runs calls, and collects their results. Its socket is readable while it has some, and after a warning.
+/// Runs calls and collects their results. The waiter's socket becomes readable when results are available or a warning
+/// is logged.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Waiter(ProcessLocal<Arc<Inbox>>);
 
 struct Inbox {
     calls: Mutex<Calls>,
-    /// The writing end of the socket.
+    /// The write end of the socket that wakes Python.
     wake_socket: UnixStream,
 }
 
@@ -82,7 +84,7 @@ struct Calls {
 
 #[pymethods]
 impl Waiter {
-    /// A waiter, and the reading end of its socket, which the caller must close.
+    /// Creates a waiter. Also returns the file descriptor for the read end of its socket, which the caller must close.
     #[staticmethod]
     fn open() -> Result<(Self, i32)> {
         let runtime = Runtime::current()?;
@@ -96,13 +98,13 @@ impl Waiter {
         Ok((Self(ProcessLocal::new(runtime, inbox)), reader.into_raw_fd()))
     }
 
-    /// Whether it belongs to the parent of a fork.
+    /// Returns whether the waiter was inherited from the parent process through a fork.
     #[getter]
     fn is_inherited(&self) -> bool {
         self.0.get().is_err()
     }
 
-    /// Starts a call, and returns its number.
+    /// Starts a call on the runtime and returns the number that identifies it.
     fn start(&self, call: &Call) -> Result<u64> {
         let inbox = self.0.get()?;
         let permit = self.0.runtime.admit(call.argument_bytes)?;
@@ -122,7 +124,8 @@ impl Waiter {
         Ok(number)
     }
 
-    /// Ends a call, or drops its result. That releases a lock which it has won, and messages which it has claimed.
+    /// Cancels a running call, or drops its result if it already finished. This releases any lock that the call
+    /// acquired and any messages that it claimed.
     fn cancel(&self, number: u64) {
         let Ok(inbox) = self.0.get() else { return };
         let mut calls = locked(&inbox.calls);
@@ -132,8 +135,10 @@ impl Waiter {
         }
     }
 
-    /// The calls that have ended, each as its number, whether it has succeeded, and its result or exception.
-    /// Read the socket before this call: a byte that is read later may stand for a newer result.
+    /// Takes all finished calls. Each is returned as a tuple of its number, whether it succeeded, and its result or
+    /// exception.
+    ///
+    /// Drain the socket before calling this, because a byte read afterwards may signal a newer result.
     fn take(&self, py: Python<'_>) -> Result<Vec<(u64, bool, Py<PyAny>)>> {
         let ended = std::mem::take(&mut locked(&self.0.get()?.calls).finished);
         let convert =
@@ -144,7 +149,7 @@ impl Waiter {
         Ok(ended.into_iter().map(convert).collect())
     }
 
-    /// Cancels all its calls.
+    /// Cancels all of the waiter's calls and drops their results.
     fn close(&self) {
         let Ok(inbox) = self.0.get() else { return };
         let mut calls = locked(&inbox.calls);
@@ -170,7 +175,7 @@ impl Inbox {
     }
 
     fn send_wakeup(&self) {
-        // A full socket is readable already, and a closed one has nobody who waits.
+        // Errors can be ignored: a full socket is already readable, and nobody is waiting on a closed one.
         let _unneeded = (&self.wake_socket).write(&[1]);
     }
 }

@@ -1,7 +1,7 @@
-//! The Rust client's worker, with a handler that hands each job to Python and awaits its result.
+//! Python bindings for the Rust client's worker. The job handler passes each job to Python and awaits its result.
 //!
-//! Invariant: a job keeps its slot until its Python handler has ended, or the worker stops. Nothing can end a thread, so
-//! a slot that was freed earlier would let more handlers run at once than the application allows.
+//! Invariant: a job keeps its concurrency slot until its Python handler returns or the worker stops. A thread can't be
+//! killed, so freeing the slot earlier would let more handlers run concurrently than the application allows.
 
 use std::{
     sync::{Arc, Mutex},
@@ -27,7 +27,8 @@ use crate::{
     stream::{Item, Stream},
 };
 
-/// Starts a worker. Its events are `("start", delivery, attempt)`, `("cancel", id)`, and at last `("end", numbers)`.
+/// Starts a worker and returns it with a stream of its events. The events are `("start", delivery, attempt)`,
+/// `("cancel", id)` and, finally, `("end", numbers)` with the delivery counts by outcome.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
 pub(crate) fn work(
@@ -53,7 +54,8 @@ pub(crate) fn work(
         grace: grace.0,
     });
 
-    // The bridge measures the hold and the grace, since the worker would free the slot at their end.
+    // The bridge enforces the hold and grace periods itself, because the worker would free the job's slot when they
+    // expire.
     let handler = Arc::clone(&bridge);
     let consume = connection.topic(topic.0).consume(group.0).visibility(visibility.0);
     let work = consume
@@ -82,7 +84,7 @@ async fn stopped(mut stop: StopSignal) {
 
 fn report(trouble: Trouble<'_>) {
     match trouble {
-        // Python logs it, with its traceback.
+        // Python logs handler failures itself, with the traceback.
         Trouble::Failed(..) => {}
         Trouble::Outage(error) => tracing::warn!(%error, "a worker will try again"),
         _ => tracing::warn!("a job may run twice: {trouble}"),
@@ -91,7 +93,7 @@ fn report(trouble: Trouble<'_>) {
 
 struct Bridge {
     connection: Arc<Connection>,
-    /// It has at most two events for each slot.
+    /// Sends worker events to Python. The channel holds at most two events per concurrency slot.
     events: mpsc::UnboundedSender<kv_client::Result<Item>>,
     stop: StopSignal,
     hold: Duration,
@@ -127,7 +129,7 @@ impl Bridge {
             return result.map_err(|_| reason.into());
         }
 
-        // A handler that hangs must not keep its message from other workers.
+        // A hung handler must not keep its message from being delivered to other workers.
         tracing::warn!(id = %job.id(), "the handler of a cancelled job is still running");
         if is_overdue {
             tokio::select! {
@@ -143,7 +145,7 @@ impl Bridge {
     }
 }
 
-/// Fails an attempt, and tries until an outage is over.
+/// Marks the job's attempt as failed, retrying for as long as errors are transient.
 async fn fail(job: &Job, reason: &str) {
     while job.fail(reason).await.is_err_and(|error| error.may_pass()) {
         sleep(Duration::from_secs(1)).await;
@@ -160,7 +162,7 @@ struct Lifelines {
 
 #[pymethods]
 impl Worker {
-    /// Ends its claims. Without a drain it also cancels its jobs.
+    /// Stops the worker from claiming messages. Unless `drains` is set, its running jobs are cancelled too.
     fn stop(&self, drains: bool) {
         let Ok(lifelines) = self.0.get() else { return };
         lifelines.claims.cancel();
@@ -172,13 +174,13 @@ impl Worker {
 
 type ResultSender = oneshot::Sender<std::result::Result<(), JobError>>;
 
-/// Takes the result of one handler.
+/// A handle through which Python reports the result of one job handler.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Attempt(ProcessLocal<Mutex<Option<ResultSender>>>);
 
 #[pymethods]
 impl Attempt {
-    /// Reports a success, or the reason of a failure.
+    /// Reports the handler's result: `None` for success, or the reason for a failure.
     fn end(&self, failure: Option<Text>) -> Result<()> {
         if let Some(sender) = locked(self.0.get()?).take() {
             let _or_the_worker_has_ended = sender.send(failure.map_or(Ok(()), |reason| Err(reason.0.into())));

@@ -1,8 +1,8 @@
-//! The calls of the service `Backup`, on connections of their own, and all else that backups need of the client's inside.
+//! Calls to the `Backup` service over dedicated connections, and the other client internals that backups need.
 //!
-//! The client's links carry only batch streams, and its router retries one call to one shard. A step of a backup may go to
-//! many nodes at once, and its caller decides what to repeat. So [`Nodes`] keeps a channel to each node, and [`Retries`]
-//! only paces the attempts.
+//! The client's regular connections carry only batch streams, and its router retries a single call to a single shard. A
+//! backup step may be sent to many nodes concurrently, and its caller decides what to retry. [`Nodes`] therefore keeps
+//! its own channel to each node, and [`Retries`] only provides the backoff between attempts.
 
 use std::{
     collections::BTreeMap,
@@ -38,25 +38,27 @@ use crate::{
     net::{cluster::Cluster, convert},
 };
 
-/// A step that fails is tried for this long, or for the client's deadline if that is longer.
+/// Minimum time for which a failing backup step is retried. The client's deadline is used instead if it is longer.
 const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
-/// The longest pause between two attempts.
+/// Maximum backoff between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// The same while a node is overloaded, unless it asks for much more. A node that has caught up must not lie idle.
+/// Cap on the backoff while a node is overloaded, unless the node requests a much longer delay. It is short so that a
+/// node doesn't sit idle after it catches up.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
 const TIMEOUT_MESSAGE: &str = "no answer in time";
 
-/// The nodes of a cluster.
+/// Connections to the `Backup` service of a cluster's nodes.
 pub struct Nodes {
     cluster: Arc<Cluster>,
-    /// Time for a step, retries included.
+    /// Timeout for one backup step, including retries.
     pub patience: Duration,
     channels: Mutex<BTreeMap<NodeId, Arc<OnceCell<Channel>>>>,
-    /// The node to ask next for a shard, unless that is its preferred leader.
+    /// The likely leader of each shard, which receives the next call. Shards without an entry use their preferred
+    /// leader.
     leaders: Mutex<BTreeMap<ShardId, NodeId>>,
 }
 
-/// The attempts at one step.
+/// Retry and backoff state for one backup step.
 pub struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
@@ -64,31 +66,31 @@ pub struct Retries<'a> {
 }
 
 impl Nodes {
-    /// Those of a client.
+    /// Creates a set of connections to the nodes of the client's cluster. Each connection is opened on first use.
     pub async fn of(client: &Client) -> crate::model::error::Result<Self> {
         let cluster = Arc::clone(client.backend.cluster(client.backend.call_deadline(None)).await?);
         let patience = client.backend.deadline().min(TIMEOUT_MAX).max(RETRY_TIMEOUT_MIN);
         Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
     }
 
-    /// The id of their cluster.
+    /// Returns the id of the cluster that the nodes belong to.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster.routing.cluster()
     }
 
-    /// Looks at the client's map.
+    /// Calls `look` with the client's shard map. Fails with `StaleEpoch` if there is no map or `look` returns `None`.
     pub fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(look);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "the map lacks a shard"))
     }
 
-    /// Begins a step.
+    /// Returns the retry state for a new backup step, whose timeout starts now.
     pub fn retries(&self) -> Retries<'_> {
         Retries { nodes: self, until: Instant::now() + self.patience, backoff: Duration::from_millis(10) }
     }
 
-    /// Sends steps once, all at the same time. Those for one node keep their order among the results. One that has no
-    /// answer within `wait` fails with `Timeout`.
+    /// Sends backup steps to their nodes concurrently, without retries. Steps for the same node keep their relative
+    /// order in the results. A step that gets no response within `wait` fails with `Timeout`.
     pub async fn run(
         &self,
         cut: CutId,
@@ -125,12 +127,13 @@ impl Nodes {
         calls.iter().map(|call| (*call, next())).collect()
     }
 
-    /// Makes a node the likely leader of a shard.
+    /// Records `node` as the likely leader of `shard`, so that it receives the next call for that shard.
     pub fn expect_leader(&self, shard: ShardId, node: NodeId) {
         lock(&self.leaders).insert(shard, node);
     }
 
-    /// Calls the likely leader of a shard once. After a failure the next call goes to a likelier one.
+    /// Sends one request to the likely leader of a shard, without retries. If the error suggests trying another node,
+    /// the next call goes to the leader named in the error, or else to the next replica.
     pub async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         shard: ShardId,
@@ -140,7 +143,7 @@ impl Nodes {
         let nodes = self.with_map(|map| map.row(shard).map(ShardRow::nodes).filter(|nodes| !nodes.is_empty()))?;
         let node = lock(&self.leaders).get(&shard).copied().unwrap_or(nodes[0]);
 
-        // A frozen leader must leave time to ask the others.
+        // Use only part of the timeout, so that a hung leader leaves time to try the other nodes.
         let called = timeout(self.patience / 6, self.call(node, message, send)).await;
         called.unwrap_or_else(|_| Err(self.drop_connection(node, ErrorKind::NoQuorum, TIMEOUT_MESSAGE))).inspect_err(
             |error| {
@@ -176,7 +179,7 @@ impl Nodes {
         })
     }
 
-    /// Gives the connection to a node up, and says why.
+    /// Drops the connection to a node, and returns an error that describes the failure.
     fn drop_connection(&self, node: NodeId, kind: ErrorKind, reason: &str) -> Error {
         lock(&self.channels).remove(&node);
         let address = self.cluster.routing.address(node).unwrap_or_default();
@@ -185,26 +188,26 @@ impl Nodes {
     }
 }
 
-/// An entry of a backup, as the client's scans give theirs.
+/// Builds a `KeyEntry`, the type returned by the client's scans, from the fields of an entry in a backup.
 pub fn key_entry(key: Bytes, value: Bytes, revision: Revision, ttl: Option<Duration>) -> KeyEntry {
     KeyEntry { key, value, revision, ttl }
 }
 
-/// Adds a user of a backup, with its tokens.
+/// Restores a user from a backup, including the user's tokens.
 pub async fn restore_user(client: &Client, user: &User) -> crate::model::error::Result<()> {
     client.admin().change(&user.name, Change::Restore(user.encode().into())).await.map(drop)
 }
 
-/// The pause before an overloaded node is asked again.
+/// Returns the backoff to use before retrying a request that an overloaded node rejected.
 pub fn overload_pause(refusal: &Error) -> Duration {
     Duration::from_millis(refusal.retry_after_ms().unwrap_or(0) / 2).clamp(OVERLOAD_BACKOFF, BACKOFF_MAX)
 }
 
 impl Retries<'_> {
-    /// Waits before the next attempt, and has the map refreshed.
+    /// Backs off before the next attempt, and requests a shard map refresh unless the error only calls for a backoff.
     ///
     /// # Errors
-    /// This error, if it is final or the time is over.
+    /// Returns `error` if it is not retryable or the retry timeout has expired.
     pub async fn after(&mut self, error: Error) -> Result<(), Error> {
         match Remedy::of(error.kind()) {
             _ if Instant::now() >= self.until => return Err(error),

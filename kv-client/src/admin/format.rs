@@ -1,23 +1,23 @@
-//! Names of nodes and shards, sizes and times, in sentences.
+//! Formats lists of nodes and shards, sizes and durations for use in human-readable messages.
 
 use kv_core::types::{META_SHARD, NodeId, ShardId};
 
-/// A longer list is cut short.
+/// Maximum number of names to list in full. Longer lists are abbreviated.
 const NAMES_MAX: usize = 16;
 
-/// "node 1", or "nodes 1, 2 and 3".
+/// Formats a list of nodes, for example "node 1" or "nodes 1, 2 and 3".
 pub fn node_names(nodes: &[NodeId]) -> String {
     let numbers: Vec<_> = nodes.iter().map(ToString::to_string).collect();
     format!("{} {}", if numbers.len() == 1 { "node" } else { "nodes" }, listed(&numbers))
 }
 
-/// "shard 7", "the meta shard", or "shards 1, 2 and meta".
+/// Formats a list of shards, for example "shard 7", "the meta shard" or "shards 1, 2 and meta".
 pub fn shard_names(shards: &[ShardId]) -> String {
     match shards {
         [META_SHARD] => "the meta shard".to_owned(),
         [shard] => format!("shard {shard}"),
         _ => {
-            // The meta shard comes last, as in tables.
+            // List the meta shard last, as the tables do.
             let (meta, shards): (Vec<ShardId>, Vec<ShardId>) = shards.iter().partition(|shard| **shard == META_SHARD);
             let names = shards.iter().map(ToString::to_string).chain(meta.iter().map(|_| "meta".to_owned()));
             format!("shards {}", listed(&names.collect::<Vec<_>>()))
@@ -25,7 +25,7 @@ pub fn shard_names(shards: &[ShardId]) -> String {
     }
 }
 
-/// "900 B", or "1.2 GiB".
+/// Formats a size in binary units, for example "900 B" or "1.2 GiB".
 pub fn size(bytes: u64) -> String {
     match (bytes.max(1).ilog2() / 10).min(4) as usize {
         0 => format!("{bytes} B"),
@@ -35,12 +35,12 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// "1 node", or "3 nodes".
+/// Formats a count with a singular or plural noun, for example "1 node" or "3 nodes".
 pub fn count(number: u64, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
-/// "40 seconds", or "3 days".
+/// Formats a duration in a suitable unit, for example "40 seconds" or "3 days".
 pub fn span(seconds: u64) -> String {
     let units = [(365 * 86_400, "year"), (86_400, "day"), (3_600, "hour"), (60, "minute")];
     let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));

@@ -1,4 +1,4 @@
-//! The way from a [`Client`] to its cluster's state, and the [`Admin`] that changes it.
+//! The [`Client`] methods that query the cluster's state, and the [`Admin`] handle for changing it.
 
 use super::status::{
     ClusterDetail, fetch_cluster_detail,
@@ -11,62 +11,63 @@ use crate::{
 };
 
 impl Client {
-    /// The state of all nodes and shards of the cluster. Asks every node; a node that does not answer is listed with
-    /// the reason.
+    /// Queries every node and returns the state of the cluster's nodes and shards. A node that doesn't respond is
+    /// listed with the reason.
     ///
     /// # Errors
-    /// `Invalid` for a client in memory; after [`ClientBuilder::connect_lazy`](crate::ClientBuilder::connect_lazy),
-    /// those of [`ClientBuilder::connect`](crate::ClientBuilder::connect).
+    /// Fails with `Invalid` for an in-memory client. A client created by
+    /// [`ClientBuilder::connect_lazy`](crate::ClientBuilder::connect_lazy) can also fail with the errors of
+    /// [`ClientBuilder::connect`](crate::ClientBuilder::connect).
     pub async fn status(&self) -> Result<ClusterStatus> {
         Ok(self.detailed_status().await?.status)
     }
 
-    /// The same as [`Client::status`], with more about each node: the commit that it was built from, and whether it has
-    /// caught up.
+    /// Like [`Client::status`], but returns more details about each node, such as the commit it was built from and
+    /// whether it has caught up.
     ///
     /// # Errors
-    /// As [`Client::status`].
+    /// Same as [`Client::status`].
     pub async fn detailed_status(&self) -> Result<ClusterDetail> {
         let deadline = self.backend.call_deadline(None);
         fetch_cluster_detail(self.backend.cluster(deadline).await?).await
     }
 
-    /// A handle to look at the members of the cluster and to change them: to drain and remove nodes, and to move
-    /// replicas and leaderships. See [`admin`](crate::admin).
+    /// Returns a handle for inspecting and changing the cluster's membership: draining and removing nodes, moving
+    /// replicas and transferring leadership. See [`admin`](crate::admin).
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin { backend: self.backend.clone() }
     }
 }
 
-/// Looks at the members of a cluster and changes them; made by [`Client::admin`].
+/// A handle for inspecting and administering a cluster, returned by [`Client::admin`].
 #[derive(Clone, Debug)]
 pub struct Admin {
     pub(super) backend: Backend,
 }
 
 impl Admin {
-    /// The members of the cluster, and where its replicas are. Asks every node.
+    /// Queries every node and returns the cluster's members and replica placement.
     ///
     /// # Errors
-    /// Those of [`Client::status`].
+    /// Same as [`Client::status`].
     pub async fn layout(&self) -> Result<Layout> {
         let deadline = self.backend.call_deadline(None);
         Ok(fetch_cluster_detail(self.backend.cluster(deadline).await?).await?.layout)
     }
 
-    /// The nodes of [`Admin::layout`].
+    /// Returns the cluster's nodes, as listed by [`Admin::layout`].
     ///
     /// # Errors
-    /// Those of [`Client::status`].
+    /// Same as [`Client::status`].
     pub async fn nodes(&self) -> Result<Vec<Node>> {
         Ok(self.layout().await?.nodes)
     }
 
-    /// The shards of [`Admin::layout`].
+    /// Returns the cluster's shards, as listed by [`Admin::layout`].
     ///
     /// # Errors
-    /// Those of [`Client::status`].
+    /// Same as [`Client::status`].
     pub async fn shards(&self) -> Result<Vec<Shard>> {
         Ok(self.layout().await?.shards)
     }

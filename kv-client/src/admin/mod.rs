@@ -1,7 +1,8 @@
-//! Members of a cluster, the places of its replicas, and its users: the operations of an administrator.
+//! Cluster administration: membership, replica placement and users.
 //!
-//! [`Client::admin`](crate::Client::admin) gives a handle. An operation returns once the cluster has recorded it, and the
-//! cluster then carries it out by itself, even if this client ends. [`Order::wait`] follows it.
+//! [`Client::admin`](crate::Client::admin) returns the handle for these operations. An operation returns once the
+//! cluster has recorded it. The cluster then performs it in the background, even if this client exits. Use
+//! [`Order::wait`] to wait for it to complete.
 //!
 //! ```no_run
 //! # async fn example() -> kv_client::Result<()> {
@@ -22,15 +23,15 @@
 //! ```
 //!
 //! # Errors
-//! A mistake is `Invalid`, with a message that says what there is. `Unsupported` names the nodes that must be upgraded
-//! first. `Conflict` says that a later operation has replaced the one that was waited for. With a client in memory, each call
-//! fails with `Invalid`.
+//! Invalid arguments fail with `Invalid`, with a message that lists the valid choices. An `Unsupported` error names the
+//! nodes that must be upgraded first. `Conflict` means that a later operation superseded the one being waited for. With
+//! an in-memory client, every call fails with `Invalid`.
 
 #[cfg(any(feature = "backup", feature = "cli"))]
-#[doc(hidden)] // For the module `backup`, also as a part of `kv`.
+#[doc(hidden)] // Used by the `backup` module, including when it is built as part of `kv`.
 pub mod backup_calls;
 pub mod doctor;
-#[doc(hidden)] // For the programs of this repository.
+#[doc(hidden)] // Used by the binaries in this repository.
 pub mod format;
 mod handle;
 mod members;
@@ -40,7 +41,7 @@ pub(crate) mod status;
 mod tests;
 mod users;
 
-#[doc(hidden)] // For the server.
+#[doc(hidden)] // Used by kv-server.
 pub use self::status::{
     broken_links::{NOT_HEARD_OF, STILL_JOINING},
     layout::ADDRESS_TAKEN,

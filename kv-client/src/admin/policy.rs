@@ -1,4 +1,4 @@
-//! The standing decisions of administrators: the hold of the cluster's level, invitations without an end, and settings.
+//! Persistent cluster policy set by administrators: upgrade holds, standing invitations and settings.
 
 use futures_util::future::join_all;
 use kv_core::{level::Level, types::NodeId};
@@ -14,10 +14,11 @@ use super::{
 use crate::model::error::{Error, ErrorKind, Outcome, Result};
 
 impl Admin {
-    /// Keeps the cluster's level where it is, so that upgraded nodes can go back, until [`Admin::finish_upgrade`].
+    /// Holds the cluster at its current feature level until [`Admin::finish_upgrade`] is called, so that upgraded nodes
+    /// can still be rolled back.
     ///
     /// # Errors
-    /// `Unsupported` below level 3, where only the servers' `--hold-level` can do that.
+    /// Fails with `Unsupported` below level 3, where the level can only be held with the server's `--hold-level` flag.
     pub async fn hold_upgrade(&self) -> Result<()> {
         let level = self.layout().await?.level;
         if level < Level::POLICY.0 {
@@ -29,17 +30,18 @@ impl Admin {
         self.change_policy(Some(Change::HoldLevel(true))).await.map(drop)
     }
 
-    /// Ends that hold, and the `--hold-level` of every node that answers. The level rises for good a minute after all do.
+    /// Lifts the upgrade hold, including the `--hold-level` flag of every node that responds. The cluster's feature
+    /// level then rises irreversibly, a minute after all nodes are responding.
     ///
     /// # Errors
-    /// `Unsupported` if a node is not upgraded. After an unknown outcome, repeat the call.
+    /// Fails with `Unsupported` if a node has not been upgraded. If the outcome is unknown, retry the call.
     pub async fn finish_upgrade(&self) -> Result<()> {
         let mut nodes = self.nodes().await?;
         nodes.retain(|node| node.report.is_ok());
         if nodes.is_empty() {
             return Err(Error::not_applied(ErrorKind::Unavailable, "no node answers"));
         }
-        // The read finds nodes that are not upgraded, before any hold ends.
+        // The first pass only reads the policy, to detect nodes that are not upgraded before any hold is lifted.
         for change in [None, Some(Change::HoldLevel(false))] {
             let told = join_all(nodes.iter().map(|node| self.send_policy_change(node.node, change.clone()))).await;
             let outcome = if change.is_none() { Outcome::NotApplied } else { Outcome::Unknown };
@@ -48,45 +50,48 @@ impl Admin {
         Ok(())
     }
 
-    /// Lets nodes join a cluster with TLS on all hosts that match a pattern, in which one `*` stands for any text without a
-    /// dot. They also need a node's certificate that names their host. Returns all such patterns.
+    /// Adds a standing invitation, which allows nodes on any host that matches `pattern` to join a TLS-enabled cluster.
+    /// A single `*` in the pattern matches any text without a dot. Joining nodes also need a node certificate for their
+    /// host. Returns the patterns of all standing invitations.
     ///
     /// # Errors
-    /// `Invalid` if the cluster has no TLS or 64 patterns, or the text is none.
+    /// Fails with `Invalid` if the cluster doesn't use TLS or already has 64 patterns, or if the pattern is malformed.
     pub async fn invite_standing(&self, pattern: &str) -> Result<Vec<String>> {
         self.change_policy(Some(Change::Invite(pattern.to_owned()))).await
     }
 
-    /// Takes a standing invitation back. Returns the patterns that are left.
+    /// Withdraws a standing invitation to join the cluster. Returns the remaining host patterns.
     ///
     /// # Errors
-    /// If the meta shard does not answer.
+    /// Fails if the meta shard is unavailable.
     pub async fn withdraw_standing(&self, pattern: &str) -> Result<Vec<String>> {
         self.change_policy(Some(Change::Withdraw(pattern.to_owned()))).await
     }
 
-    /// The patterns of the standing invitations.
+    /// Returns the host patterns of all standing invitations to join the cluster.
     ///
     /// # Errors
-    /// If the meta shard does not answer.
+    /// Fails if the meta shard is unavailable.
     pub async fn standing_invitations(&self) -> Result<Vec<String>> {
         self.change_policy(None).await
     }
 
-    /// Gives all nodes a value for one of [`Layout::settings`](super::Layout::settings), in place of their own. A lower
-    /// `replication` deletes replicas.
+    /// Sets a cluster-wide value for one of [`Layout::settings`](super::Layout::settings), overriding each node's own
+    /// value. Lowering `replication` deletes replicas.
     ///
     /// # Errors
-    /// `Invalid` for a wrong name or value, with the nearest right one. After an unknown outcome, repeat the call.
+    /// Fails with `Invalid` for an unknown name or an invalid value, and suggests the closest valid one. If the outcome
+    /// is unknown, retry the call.
     pub async fn set(&self, name: &str, value: &str) -> Result<()> {
         let change = SettingChange { name: name.to_owned(), value: Some(value.to_owned()) };
         self.change_policy(Some(Change::Setting(change))).await.map(drop)
     }
 
-    /// Lets each node go by its own value again. No shard gives up a replica for that.
+    /// Removes the cluster-wide value of a setting, so that each node uses its own value again. This never causes a
+    /// shard to lose a replica.
     ///
     /// # Errors
-    /// As [`Admin::set`].
+    /// Same as [`Admin::set`].
     pub async fn unset(&self, name: &str) -> Result<()> {
         let change = SettingChange { name: name.to_owned(), value: None };
         self.change_policy(Some(Change::Setting(change))).await.map(drop)

@@ -1,4 +1,4 @@
-//! Whether all shards serve, and which failures they can still bear.
+//! Availability checks: whether all shards are serving requests, and which failures they can still tolerate.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::{
     text::shown,
 };
 
-/// Causes come before their effects.
+/// The availability checks, ordered so that causes are reported before their effects.
 pub(super) const CHECKS: &[Check] =
     &[leaders, restore, unresponsive_nodes, unready_nodes, links, corrupt_replicas, tolerance, zones, stuck];
 
@@ -97,7 +97,7 @@ fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
         _ => "Stop no node until all replicas are there. `kv status` shows what they wait for.".to_owned(),
     };
-    // It is too late for this warning once a shard has stopped.
+    // Skip this warning if a shard is already unavailable: it would come too late.
     if layout.tolerance.node_failures == 0 && layout.shards.iter().all(|shard| layout.is_served(shard)) {
         return Some(Finding::warning(
             "no-failure-tolerated",

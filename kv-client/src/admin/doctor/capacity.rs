@@ -1,7 +1,8 @@
-//! The forecast of capacity: when each disk is full, and how many nodes put that off.
+//! The capacity forecast: when each disk will be full, and how many nodes must be added to postpone that.
 //!
-//! Each node estimates the growth of the whole cluster. The longest of these measurements counts, so the restart of one
-//! node loses nothing. A node gets the part of the growth that its replicas have of the ring.
+//! Each node estimates the data growth of the whole cluster. The estimate with the longest measurement window is used,
+//! so restarting one node doesn't affect the forecast. A node's share of the growth is the fraction of the hash ring
+//! that its replicas cover.
 
 use kv_core::types::NodeId;
 
@@ -11,37 +12,37 @@ use super::{
 };
 use crate::admin::format::{count, node_names, size, span};
 
-/// The days for which [`Capacity::nodes_to_add`] makes room.
+/// Number of days of data growth that [`Capacity::nodes_to_add`] plans for.
 pub const HORIZON_DAYS: f64 = 90.0;
-/// A disk that is full sooner is a finding.
+/// A disk is reported in a finding if it is expected to fill up within this many days.
 const DAYS_MIN: f64 = 30.0;
 
-/// How long the disks last if the data go on growing as they have.
+/// A forecast of how long the cluster's disks will last if the data keeps growing at its recent rate.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Capacity {
-    /// The growth of one copy of the data; `None` until a node has run for half an hour.
+    /// Daily growth of one copy of the data, in bytes, or `None` until a node has been running for half an hour.
     pub bytes_per_day: Option<f64>,
-    /// The time over which it was measured, up to a day.
+    /// Length of the window over which the growth was measured, in seconds. It is at most a day.
     pub measured_seconds: u64,
-    /// The nodes that tell their room.
+    /// The forecast for each node that reports its remaining disk capacity.
     pub disks: Vec<Disk>,
-    /// Further nodes of the average size with which the data fit for [`HORIZON_DAYS`].
+    /// Number of average-sized nodes to add so that the data still fits after [`HORIZON_DAYS`].
     pub nodes_to_add: u64,
 }
 
-/// The disk of a node.
+/// Usage and capacity forecast for one node's disk.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Disk {
-    /// The node.
+    /// The node that the disk belongs to.
     pub node: NodeId,
-    /// Bytes of keys and values in its checkpoints.
+    /// Total size of the keys and values in the node's checkpoints, in bytes.
     pub data_bytes: u64,
-    /// Bytes of further data for which it has room. That is about half of the free space, since merges need the rest.
-    /// Data that compress take less, and the room is 0 while the node refuses puts.
+    /// Bytes of additional data that the disk can hold. This is about half of the free space, because compactions need
+    /// the rest. Compressible data takes less space. The value is 0 while the node rejects puts.
     pub room_bytes: u64,
-    /// Days until that room is used; `None` without growth.
+    /// Number of days until the disk's remaining capacity is used up, or `None` if the data is not growing.
     pub days_left: Option<f64>,
 }
 
@@ -60,7 +61,8 @@ impl Capacity {
         Self { measured_seconds: longest.map_or(0, |vitals| vitals.growth_seconds), ..Self::forecast(growth, disks) }
     }
 
-    /// The forecast for nodes with their data, their room and their part of the ring.
+    /// Computes the forecast. Each item of `nodes` is a node's id, data size, remaining capacity and share of the hash
+    /// ring.
     fn forecast(bytes_per_day: Option<f64>, nodes: impl Iterator<Item = (NodeId, u64, u64, f64)>) -> Self {
         let mut disks = Vec::new();
         let mut lacking = 0.0;
@@ -76,7 +78,7 @@ impl Capacity {
         Self { bytes_per_day, measured_seconds: 0, disks, nodes_to_add }
     }
 
-    /// The days until the first disk is full.
+    /// Returns the number of days until the first disk is full, or `None` if no disk is filling up.
     #[must_use]
     pub fn days_left(&self) -> Option<f64> {
         self.disks.iter().filter_map(|disk| disk.days_left).reduce(f64::min)
@@ -118,7 +120,7 @@ mod tests {
             let capacity = Capacity::forecast(growth, nodes.into_iter());
             (capacity.days_left(), capacity.nodes_to_add, capacity.finding().map(|finding| finding.severity))
         };
-        // 3,600 bytes come, 1,400 fit, and a node takes 1,000.
+        // The data grows by 3,600 bytes, of which 1,400 fit, and an average node holds 1,000.
         assert_eq!(forecast(Some(20.0), 200), (Some(10.0), 3, Some(Severity::Warning)));
         assert_eq!(forecast(Some(100.0), 200), (Some(2.0), 17, Some(Severity::Critical)));
         assert_eq!(forecast(Some(2.0), 200), (Some(100.0), 0, None));

@@ -1,4 +1,4 @@
-//! The facts that every check reads.
+//! The cluster state that is the input to every health check.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::admin::{
     },
 };
 
-/// Looks for one kind of trouble.
+/// A health check, which looks for one kind of problem and returns a finding if it is present.
 pub(super) type Check = fn(&Evidence<'_>) -> Option<Finding>;
 
 pub(super) struct Evidence<'a> {
@@ -29,17 +29,18 @@ impl<'a> Evidence<'a> {
         Self { layout, answers: answers.collect() }
     }
 
-    /// The vitals of all nodes that tell them.
+    /// Returns the vitals (recent statistics) of every node that reported them.
     pub(super) fn vitals(&self) -> impl Iterator<Item = (NodeId, &'a v1::Vitals)> {
         self.answers.iter().filter_map(|(node, answer)| Some((*node, answer.status.vitals.as_ref()?)))
     }
 
-    /// The names of the nodes that have a symptom, and the worst of these.
+    /// Finds the nodes for which `symptom` returns a value. Returns their formatted names and the greatest (worst)
+    /// value, or `None` if no node is affected.
     pub(super) fn nodes_with<T: PartialOrd>(&self, symptom: impl Fn(&'a Node) -> Option<T>) -> Option<(String, T)> {
         let (nodes, symptoms): (Vec<_>, Vec<_>) =
             self.layout.nodes.iter().filter_map(|node| Some((node.node, symptom(node)?))).unzip();
         let worst = symptoms.into_iter().reduce(|worst, next| if next > worst { next } else { worst })?;
-        // A first member stands for its host, if all of that has the symptom.
+        // If all members of a host are affected, name only the first, which represents the host.
         let is_implied = |node: &NodeId| {
             let host = self.layout.host_of(*node);
             host != *node && self.layout.members_of(host).iter().all(|member| nodes.contains(member))
@@ -47,18 +48,19 @@ impl<'a> Evidence<'a> {
         Some((node_names(&Vec::from_iter(nodes.iter().copied().filter(|node| !is_implied(node)))), worst))
     }
 
-    /// The same by their vitals.
+    /// Like `nodes_with`, but evaluates `symptom` on the statistics that each node reported.
     pub(super) fn vitals_with<T: PartialOrd>(&self, symptom: impl Fn(&v1::Vitals) -> Option<T>) -> Option<(String, T)> {
         self.nodes_with(|node| symptom(self.answers.get(&node.node)?.status.vitals.as_ref()?))
     }
 }
 
-/// The part of the ring that a shard has.
+/// Returns the fraction of the hash ring that a shard owns.
 pub(super) fn share(shard: &Shard) -> f64 {
     shard.arc.as_ref().map_or(0.0, |arc| arc.end().saturating_sub(*arc.start()) as f64 / u64::MAX as f64)
 }
 
-/// The seconds within which this part of the events ended, interpolated as Prometheus does; `None` without events.
+/// Estimates the `part` quantile of a cumulative latency histogram, in seconds, interpolating as Prometheus does.
+/// Returns `None` if the histogram is empty.
 #[must_use]
 pub fn quantile(buckets: &[v1::Bucket], part: f64) -> Option<f64> {
     let rank = buckets.last().map(|all| all.per_second * part).filter(|rank| *rank > 0.0)?;

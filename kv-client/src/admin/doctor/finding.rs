@@ -1,17 +1,17 @@
-//! One thing that needs a person.
+//! Findings: cluster problems that need an operator's attention.
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Severity {
-    /// The cluster serves, but is weaker or slower than it should be.
+    /// The cluster is serving requests, but is less resilient or slower than it should be.
     Warning,
-    /// Calls fail, or will within three days.
+    /// Requests are failing, or are expected to fail within three days.
     Critical,
 }
 
 impl Severity {
-    /// The word for it, in lower case.
+    /// Returns the lowercase name of the severity.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -21,22 +21,24 @@ impl Severity {
     }
 }
 
-/// One kind of trouble, for all nodes or shards that have it. Its texts have no control characters.
+/// A problem found by a cluster health check. One finding covers all affected nodes or shards. Its strings contain no
+/// control characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// The kind, such as `no-leader`. Scripts can rely on it, but not on the texts.
+    /// Identifier for the kind of problem, such as `no-leader`. Unlike the description and the advice, it is stable
+    /// enough for scripts to rely on.
     pub id: &'static str,
-    /// How urgent it is.
+    /// How urgently the problem needs attention.
     pub severity: Severity,
-    /// The trouble.
+    /// A human-readable description of the problem.
     pub what: String,
-    /// The next thing to do. Commands stand between backticks.
+    /// What the operator should do next. Commands are enclosed in backticks.
     pub advice: String,
 }
 
 impl Finding {
-    /// All values of [`Self::id`].
+    /// All possible values of [`Self::id`].
     pub const IDS: &[&str] = &[
         "no-leader",
         "restore",
@@ -79,7 +81,8 @@ impl Finding {
         Self { severity: Severity::Critical, ..Self::warning(id, what, advice) }
     }
 
-    /// Trouble that comes in so many days.
+    /// Creates a finding for a problem that is expected in `days` days. It is critical if that is less than three days
+    /// away, and a warning otherwise.
     pub(super) fn due_in(days: f64, id: &'static str, what: String, advice: impl Into<String>) -> Self {
         if days < 3.0 { Self::critical(id, what, advice) } else { Self::warning(id, what, advice) }
     }

@@ -1,4 +1,4 @@
-//! The machines below the nodes: disks, clocks and limits.
+//! Health checks for the machines that the nodes run on: disks, clocks and resource limits.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -19,15 +19,16 @@ use crate::{
 pub(super) const CHECKS: &[Check] =
     &[lost_files, full_disks, stalled_disks, slow_nodes, syncs, clocks, files, compaction_headroom, index_memory];
 
-/// A disk is slow if a tenth of its syncs take longer.
+/// A disk is reported as slow if its 90th percentile fsync latency exceeds this many seconds.
 const SYNC_SECONDS_MAX: f64 = 0.05;
-/// Fewer syncs in a second say too little about a disk.
+/// Minimum number of fsyncs per second for a disk's latency to be checked. Lower rates give too few samples.
 const SYNC_RATE_MIN: f64 = 0.5;
-/// No clock that is synchronized at all is off by so much.
+/// Maximum tolerated clock skew, in seconds. A clock that is synchronized at all is never off by this much.
 const CLOCK_SECONDS_MAX: f64 = 2.0;
-/// With a lower limit a node keeps too few of its data files open.
+/// Minimum recommended limit on open files. With a lower limit, a node can't keep enough of its data files open.
 const FILES_MIN: u64 = 4_096;
-/// Indexes get sparser as they near their limit, and settle at eight ninths of it. This part leaves time to act.
+/// Fraction of the key index memory limit above which a warning is reported. Indexes get sparser as they approach the
+/// limit and level off at eight ninths of it, so this threshold leaves time to act.
 const INDEX_MEMORY_RATIO_MAX: f64 = 0.7;
 
 fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -101,14 +102,15 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("slow-syncs", what, advice))
 }
 
-/// The least and the most seconds by which a node's clock can be ahead of this machine's.
+/// Returns lower and upper bounds on how far a node's clock is ahead of the local clock, in seconds.
 fn offset(answer: &NodeResponse) -> Option<(f64, f64)> {
     let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
     let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
     ahead_of(answer.request_span.end).zip(ahead_of(answer.request_span.start))
 }
 
-/// Compares with the median of the nodes, so that neither this machine's clock nor a slow answer counts.
+/// Checks for clock skew. Each node is compared with the median of all nodes, so that neither the local clock nor a
+/// slow response affects the result.
 fn clocks(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut offsets: Vec<_> = evidence.answers.values().filter_map(|answer| offset(answer)).collect();
     offsets.sort_by(|one, other| one.0.total_cmp(&other.0));
@@ -126,7 +128,7 @@ fn files(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, (open, limit)) = evidence.vitals_with(|vitals| {
         let open = vitals.open_files;
         let limit = vitals.open_files_max;
-        // Clients get half of the files.
+        // Client connections may use half of the file descriptors.
         (limit < FILES_MIN || open > limit / 2).then_some((open, limit))
     })?;
     let what = format!("The limit of open files is low on {nodes}: {limit}, with {open} in use");

@@ -1,4 +1,4 @@
-//! The chores of an operator: certificates, backups, upgrades, and the spread of the load.
+//! Checks for routine maintenance: certificates, backups, upgrades and load distribution.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,15 +22,17 @@ use crate::{
 pub(super) const CHECKS: &[Check] =
     &[certificates, backup, versions, repairs, hot_shard, busy_leader, indivisible_shards];
 
-/// As in the node's log.
+/// A certificate is reported if it expires within this many days. Nodes use the same threshold for the warning that
+/// they log.
 const CERTIFICATE_DAYS_MIN: f64 = 14.0;
-/// A daily backup that takes two hours, as in the alert rules.
+/// Maximum age of the last backup before a warning is reported. Like the alert rules, this allows for a daily backup
+/// that takes two hours.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
-/// A new cluster with less data is taken for a trial, which needs no backup.
+/// A new cluster with at most this many bytes of data is assumed to be a trial installation that needs no backup.
 const TRIAL_BYTES_MAX: u64 = 1024 * 1024;
-/// No shard is hot with fewer operations in a second.
+/// Minimum number of operations per second for a shard to be reported as hot.
 const HOT_RATE_MIN: f64 = 500.0;
-/// An event loop that uses more of its core has little room for a burst.
+/// Fraction of a CPU core above which an event loop is reported as busy, because it has little headroom for bursts.
 const LOOP_CORES_MAX: f64 = 0.8;
 
 fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -47,7 +49,7 @@ fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
-    // Only this node knows of backups, and only from level 3 on.
+    // Only the meta shard's leader reports backups, and only at cluster level 3 or higher.
     let leader = &answers.get(&layout.shard(META_SHARD)?.leader?)?.status;
     leader.backups.filter(|_| layout.level >= Level::BACKUP_NOTES.0)?;
     let Some(last) = layout.last_backup else {
@@ -95,7 +97,8 @@ fn repairs(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("repairs-off", "The cluster replaces no lost node by itself".to_owned(), advice))
 }
 
-/// A shard is hot with a quarter of all operations, and three times its part of the ring.
+/// Checks whether the busiest shard is hot: it handles more than a quarter of all operations, and more than three times
+/// its share of the hash ring.
 fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut rates = BTreeMap::<_, f64>::new();
     for busy in evidence.vitals().flat_map(|(_, vitals)| &vitals.shards) {
@@ -109,9 +112,10 @@ fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
     is_hot.then(|| Finding::warning("hot-shard", what, advice))
 }
 
-/// With spread leaders a busy loop needs more members or nodes, which no single command gives.
+/// Checks for a node whose event loop is busy while leaders are concentrated on a few nodes. If leaders are already
+/// spread out, nothing is reported: the remedy is more members or nodes, and no single command provides that.
 fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
-    // Spreading relieves only a node that leads shards with keys. The meta shard's leader does not follow the setting.
+    // Spreading leaders only helps a node that leads data shards. The setting doesn't affect the meta shard's leader.
     let with_keys = evidence.layout.shards.iter().filter(|shard| shard.shard != META_SHARD);
     let leaders: BTreeSet<_> = with_keys.filter_map(|shard| shard.leader).collect();
     let (nodes, cores) = evidence.nodes_with(|node| {

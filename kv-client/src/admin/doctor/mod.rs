@@ -1,6 +1,6 @@
-//! Looks for trouble in a cluster, present and coming: the findings of `kv doctor` and of the page.
+//! Cluster health checks, which detect current and upcoming problems for `kv doctor` and the web UI.
 //!
-//! All of it follows from one answer of each node, so it works while no shard has a leader.
+//! All findings are derived from a single status response per node, so the checks work even when no shard has a leader.
 
 mod availability;
 mod capacity;
@@ -24,7 +24,7 @@ use kv_core::{
 use kv_proto::v1;
 
 use self::evidence::Evidence;
-#[doc(hidden)] // For the server.
+#[doc(hidden)] // Used by kv-server.
 pub use self::evidence::quantile;
 pub use self::{
     capacity::{Capacity, Disk, HORIZON_DAYS},
@@ -39,30 +39,31 @@ use super::{
 };
 use crate::model::error::Result;
 
-/// A shard without a leader gets a second look after this time, since each split and hand-over has an election.
+/// Delay before rechecking the cluster if a shard has no leader. Every split and leadership transfer involves an
+/// election, so a brief period without a leader is normal.
 const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
 
-/// The result of [`Admin::checkup`].
+/// The result of a cluster health check, returned by [`Admin::checkup`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Checkup {
-    /// The things that need a person, the worst first. A healthy cluster has none.
+    /// Problems that need an operator's attention, most severe first. Empty if the cluster is healthy.
     pub findings: Vec<Finding>,
-    /// How long the disks will last.
+    /// A forecast of how long the disks will last.
     pub capacity: Capacity,
-    /// The state of the cluster.
+    /// The cluster state on which the findings are based.
     pub detail: ClusterDetail,
 }
 
-/// The status of a node with the time from question to answer, or why there is none.
-#[doc(hidden)] // For the server.
+/// A node's status response with the time span from request to response, or the reason the node didn't respond.
+#[doc(hidden)] // Used by kv-server.
 pub type Answer = std::result::Result<(v1::StatusResponse, Range<SystemTime>), String>;
 
 impl Admin {
-    /// Asks every node, and looks for trouble. It needs the right to monitor.
+    /// Queries every node and checks the cluster for problems. Requires the `monitor` permission.
     ///
     /// # Errors
-    /// Those of [`Client::status`](crate::Client::status).
+    /// Same as [`Client::status`](crate::Client::status).
     pub async fn checkup(&self) -> Result<Checkup> {
         let cluster = self.backend.cluster(self.backend.call_deadline(None)).await?;
         let look = || async {
@@ -80,7 +81,7 @@ impl Admin {
 }
 
 impl Checkup {
-    /// The same from answers that a node has gathered.
+    /// Runs the health checks on status responses that a node has already collected.
     #[doc(hidden)]
     #[must_use]
     pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {

@@ -1,4 +1,5 @@
-//! Disruptions that keep recurring, although the cluster may look healthy between them. The nodes count them.
+//! Checks for recurring disruptions, between which the cluster may look healthy. The nodes themselves count the
+//! occurrences.
 
 use kv_proto::v1;
 
@@ -8,7 +9,7 @@ use super::{
 };
 use crate::{admin::format::span, text::shown};
 
-/// Causes come before their effects.
+/// The stability checks, ordered so that causes are reported before their effects.
 pub(super) const CHECKS: &[Check] = &[restarts, broken_connections, elections];
 
 fn restarts(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -32,7 +33,8 @@ fn elections(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("elections", what, advice))
 }
 
-/// The nodes that report an instability, with the count and the cause of the worst.
+/// Describes the nodes that report the instability selected by `read`, with the count and main cause from the worst
+/// affected node. Returns `None` if no node reports it.
 fn describe(evidence: &Evidence<'_>, read: fn(&v1::Vitals) -> Option<&v1::Instability>) -> Option<String> {
     let (nodes, (count, seconds, cause)) = evidence.vitals_with(|vitals| {
         let found = read(vitals)?;

@@ -1,4 +1,5 @@
-//! The findings on slow nodes, busy leaders, indivisible shards, disks and indexes, from answers that are made up.
+//! Tests of the findings for slow nodes, busy leaders, indivisible shards, disks and indexes, using synthetic status
+//! responses.
 
 use kv_core::{
     shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow},
@@ -10,7 +11,7 @@ use prost::Message;
 
 use super::*;
 
-/// Three nodes, each with a replica of the meta shard and of shard 1, which has all keys.
+/// Returns a shard map with three nodes. Each has a replica of the meta shard and of shard 1, which owns all keys.
 fn map_of_three() -> ShardMap {
     let node = |id: u64| NodeDescription {
         node: NodeId(id),
@@ -30,8 +31,8 @@ fn map_of_three() -> ShardMap {
     ShardMap { nodes: (1..=3).map(node).collect(), shards: vec![meta, with_keys], ..ShardMap::default() }
 }
 
-/// The status of a node with these vitals. Node 1 leads the meta shard, so it alone has an outlook.
-/// Node 2 leads shard 1.
+/// Builds a status response for a node with the given vitals. Node 1 leads the meta shard, so it is the only node that
+/// reports an outlook. Node 2 leads shard 1.
 fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::StatusResponse {
     let replica = |shard: u64, leader: u64| {
         let role = if node == leader { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };
@@ -48,7 +49,7 @@ fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::Status
     }
 }
 
-/// The finding with this id, if nodes 1 to 3 have these vitals.
+/// Runs the health checks with the given vitals for nodes 1 to 3, and returns the finding with this id, if any.
 fn finding_with_id(id: &str, vitals: [v1::Vitals; 3], gathers_leaders: bool) -> Option<Finding> {
     let mut answers: BTreeMap<NodeId, Answer> = BTreeMap::new();
     for (node, vitals) in (1..=3).zip(vitals) {
@@ -154,7 +155,7 @@ fn a_busy_node_is_not_advised_to_spread_leaders_that_are_spread() {
 
 #[test]
 fn each_indivisible_shard_is_named_once_and_in_order() {
-    // During a hand-over two nodes may tell of the same shard.
+    // During a leadership transfer, two nodes may report the same shard.
     let finding = indivisible_shard([vec![9], Vec::new(), vec![7, 9]]).unwrap();
     assert_eq!(finding.severity, Severity::Warning);
     assert!(finding.what.contains("of shards 7 and 9 is"), "{finding:?}");
@@ -199,7 +200,8 @@ fn a_node_that_tells_no_limit_of_its_indexes_is_not_named() {
     assert_eq!(index_memory([0, 0, 1], 0), None);
 }
 
-/// Each input is merged into the reports of healthy nodes. Its first byte has a bit for each node that gets it.
+/// Fuzzes the health checks to verify that their output never contains control characters. Each input is merged into
+/// the status responses of healthy nodes. Its first byte is a bitmask that selects the nodes.
 #[test]
 fn any_report_gives_findings_in_plain_text() {
     let map = map_of_three();

@@ -1,4 +1,5 @@
-//! The effects of a removal of nodes: which nodes get their replicas, and which shards will survive fewer failures.
+//! Predicts the effects of removing nodes: which nodes will receive their replicas, and which shards will tolerate
+//! fewer failures.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -15,71 +16,75 @@ use crate::{
     model::error::Result,
 };
 
-/// The future of the replicas of nodes that are removed; made by [`Removal::forecast`](crate::admin::Removal::forecast).
+/// The predicted effect of removing nodes on replica placement, returned by
+/// [`Removal::forecast`](crate::admin::Removal::forecast).
 ///
-/// The cluster chooses the nodes when it carries out the operation. Where several could take a replica, it may choose others
-/// than these.
+/// The cluster only chooses the target nodes when it performs the removal. If several nodes could take a replica, its
+/// choice may differ from this forecast.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Forecast {
-    /// The nodes that are removed.
+    /// The nodes to be removed.
     pub removed: Vec<NodeId>,
-    /// Number of replicas that they hold.
+    /// Total number of replicas on the nodes to be removed.
     pub replicas: usize,
-    /// Nodes that get replicas, ascending by id.
+    /// The nodes that will receive replicas, sorted by id.
     pub gains: Vec<Gain>,
-    /// Shards that will have fewer replicas, because no other node can take one.
+    /// Shards that will be left with fewer replicas, because no other node can take one.
     pub losses: Vec<Loss>,
-    /// Nodes that stay, have replicas of the same shards, and are silent or dead.
+    /// Remaining nodes that are unresponsive or dead and hold replicas of the affected shards.
     pub silent: Vec<NodeId>,
-    /// Shards in which the nodes that stay and answer are no majority. Their removal waits for the silent ones.
+    /// Shards whose remaining responsive nodes don't form a quorum. The removal can't proceed for these shards until
+    /// the unresponsive nodes return.
     pub stalled: Vec<ShardId>,
-    /// Shards that survive the loss of any zone now, and will not.
+    /// Shards that can currently survive the loss of any one zone, but won't after the removal.
     pub crowded: Vec<ShardId>,
 }
 
-/// A node that gets replicas.
+/// A node that is predicted to receive replicas when other nodes are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gain {
-    /// The node.
+    /// The node that will receive replicas.
     pub node: NodeId,
-    /// Number of replicas that it holds now.
+    /// Number of replicas that the node currently holds.
     pub replicas: usize,
-    /// Number of replicas that it gets.
+    /// Number of replicas that the node will receive.
     pub added: usize,
-    /// Bytes free on its disk; `None` if it does not answer.
+    /// Free space on the node's disk in bytes, or `None` if the node didn't respond.
     pub disk_free_bytes: Option<u64>,
 }
 
-/// A shard that will have fewer replicas.
+/// A shard that is predicted to have fewer replicas after nodes are removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Loss {
-    /// The shard.
+    /// The shard that will lose replicas.
     pub shard: ShardId,
-    /// Number of replicas that it is to have now.
+    /// Number of replicas planned for the shard before the removal.
     pub replicas: usize,
-    /// The nodes of the replicas that are left.
+    /// The nodes that will hold the shard's replicas after the removal.
     pub left: Vec<NodeId>,
 }
 
 impl Loss {
-    /// Number of nodes that may fail before the shard stops, now and then.
+    /// Returns the number of node failures that the shard can tolerate before and after the removal.
     #[must_use]
     pub fn failures_survived(&self) -> (usize, usize) {
         (failures_tolerated(self.replicas), failures_tolerated(self.left.len()))
     }
 }
 
-/// Number of failures that a group of so many voters survives.
+/// Returns the number of failures that a Raft group with `voters` voters can tolerate.
 fn failures_tolerated(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
 impl Forecast {
+    /// Predicts the effect of removing the given nodes from `layout`.
+    ///
     /// # Errors
-    /// `Invalid` if a shard would lose all its replicas.
+    /// Fails with `Invalid` if a shard would lose all its replicas.
     pub(crate) fn new(layout: &Layout, removed: &[NodeId]) -> Result<Self> {
         let mut forecast = Self { removed: removed.to_vec(), ..Self::default() };
         let mut added: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -111,7 +116,8 @@ impl Forecast {
             }
             forecast.silent.extend(silent);
 
-            // Four replicas become three, so a shard is not crowded if three of its replicas lie in different zones.
+            // A shard with four replicas will shrink to three, so it keeps its zone redundancy if any three of its
+            // replicas are in different zones.
             let is_crowded = zones.survives_zone_loss(&shard.planned_nodes())
                 && zones.crowding_min(&planned, 3) > 1
                 && !zones.survives_zone_loss(&planned);
@@ -136,7 +142,8 @@ impl Forecast {
         Ok(forecast)
     }
 
-    /// Shards that will survive fewer failures of nodes than now, or have their data on one disk only.
+    /// Returns the shards that will tolerate fewer node failures after the removal, or will be left with a single copy
+    /// of their data.
     pub fn weakened(&self) -> impl Iterator<Item = &Loss> {
         self.losses.iter().filter(|loss| {
             let (now, then) = loss.failures_survived();
@@ -194,7 +201,8 @@ impl fmt::Display for Forecast {
     }
 }
 
-/// The node that should take the next replica: one that keeps the crowding lowest, and of those the one with the least load.
+/// Picks the node for a shard's next replica. It minimizes the number of replicas in any one zone, and breaks ties by
+/// choosing the least loaded node.
 fn next_node(
     layout: &Layout,
     zones: &Zones,

@@ -1,4 +1,4 @@
-//! Invites a host. Each node keeps its invitations in memory, so all nodes are told.
+//! Invites a host to join the cluster. Nodes keep invitations only in memory, so the invitation is sent to every node.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use crate::{
     net::cluster::Cluster,
 };
 
-/// The result of [`Admin::invite`](crate::admin::Admin::invite).
+/// The result of inviting a host to join the cluster, returned by [`Admin::invite`](crate::admin::Admin::invite).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Invitation {
-    /// The nodes through which the host may join. There is at least one.
+    /// The nodes that confirmed the invitation, through which the host can join. Never empty.
     pub through: Vec<NodeId>,
-    /// The nodes that have not confirmed the invitation, each with the reason.
+    /// The nodes that didn't confirm the invitation, each with its error.
     pub missed: BTreeMap<NodeId, Error>,
 }
 
@@ -35,7 +35,8 @@ pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> 
             Err(error) => drop(invitation.missed.insert(node, error)),
         }
     }
-    // An unknown outcome counts before a refusal, and a refusal before a node that is down.
+    // If all nodes failed, report an unknown outcome in preference to a rejection, and a rejection in preference to a
+    // node being down.
     match invitation.missed.values().min_by_key(|error| (error.outcome() != Outcome::Unknown, error.is_transient())) {
         Some(error) if invitation.through.is_empty() => Err(error.clone()),
         _ => Ok(invitation),

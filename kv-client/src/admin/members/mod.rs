@@ -1,4 +1,4 @@
-//! Changes of the members of a cluster and of the places of its replicas: submits them, and follows their progress.
+//! Submits changes to cluster membership and replica placement, and tracks their progress.
 
 pub(super) mod forecast;
 pub(super) mod invitation;
@@ -17,34 +17,38 @@ use super::handle::Admin;
 use crate::model::error::Result;
 
 impl Admin {
-    /// Lets a cluster that was upgraded from release 0.1.0 replace silent nodes and split shards by itself.
-    /// [`Layout::plan`](crate::admin::Layout::plan) says what it will do.
+    /// Allows a cluster that was upgraded from release 0.1.0 to replace unresponsive nodes and split shards
+    /// automatically. [`Layout::plan`](crate::admin::Layout::plan) describes what the cluster will do.
     pub fn accept_plan(&self) -> Order {
         Order::new(self, Request::Accept)
     }
 
-    /// Lets new nodes on this host join a cluster with TLS, for an hour. They also need a node's certificate that names
-    /// the host. A member forgets the invitation when it ends.
+    /// Allows new nodes on `host` to join a TLS-enabled cluster for the next hour. They also need a node certificate
+    /// for that host. Members keep the invitation only in memory and lose it when they exit.
     ///
     /// # Errors
-    /// If no node has confirmed the invitation. `Invalid` if the cluster has no TLS, or the text is no host.
+    /// Fails if no node confirms the invitation. The error is `Invalid` if the cluster doesn't use TLS or `host` is not
+    /// a valid host.
     pub async fn invite(&self, host: &str) -> Result<Invitation> {
         let deadline = self.backend.call_deadline(None);
         invitation::invite(self.backend.cluster(deadline).await?, host, deadline).await
     }
 
-    /// Moves all replicas and leaderships of a node to other nodes. It stays a member. Here and in the next two
-    /// operations, the first member of a host stands for all its members.
+    /// Moves all replicas and leaderships off a node. The node remains a member of the cluster.
+    ///
+    /// For this method, `cancel_drain` and `remove`, naming the first member of a host applies the operation to all
+    /// members of that host.
     pub fn drain(&self, node: NodeId) -> Order {
         Order::new(self, Request::Drain(node))
     }
 
-    /// Ends the draining of a node, or its removal: it keeps the replicas that it still has, and takes others again.
+    /// Cancels the drain or removal of a node. The node keeps its remaining replicas and accepts new ones again.
     pub fn cancel_drain(&self, node: NodeId) -> Order {
         Order::new(self, Request::CancelDrain(node))
     }
 
-    /// Removes nodes for good. Their replicas are made anew on other nodes first, so they may be dead.
+    /// Permanently removes nodes from the cluster. Their replicas are first rebuilt on other nodes, so this also works
+    /// for nodes that are dead.
     pub fn remove(&self, nodes: impl IntoIterator<Item = NodeId>) -> Removal {
         Removal::new(self, nodes.into_iter().collect())
     }
@@ -54,19 +58,21 @@ impl Admin {
         Order::new(self, Request::Move { shard, from, to })
     }
 
-    /// Sets the nodes that are to have a replica of a shard. The first is to be the preferred leader.
+    /// Sets the nodes that should hold a shard's replicas. The first node becomes the preferred leader.
     pub fn set_replicas(&self, shard: ShardId, nodes: impl IntoIterator<Item = NodeId>) -> Order {
         Order::new(self, Request::Place { shard, nodes: nodes.into_iter().collect() })
     }
 
-    /// Splits a shard in two: a new shard, on the same nodes, gets the upper half of its positions of the ring. Reads and
-    /// writes go on. Once a split is done, the next operation splits the shard again.
+    /// Splits a shard in two. A new shard on the same nodes takes over the upper half of the shard's range of the hash
+    /// ring. Reads and writes continue during the split. Submitting the operation again after the split has finished
+    /// splits the shard a second time.
     pub fn split(&self, shard: ShardId) -> Order {
         Order::new(self, Request::Split(shard))
     }
 
-    /// Hands the leadership of a shard to a node that has a replica of it, and makes it the preferred leader. In a
-    /// cluster whose members can't change yet, the preferred leader stays, and takes the leadership back after a while.
+    /// Transfers leadership of a shard to a node that holds one of its replicas, and makes that node the preferred
+    /// leader. If the cluster doesn't support membership changes yet, the preferred leader is unchanged and takes
+    /// leadership back after a while.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Order {
         Order::new(self, Request::TransferLeadership { shard, to })
     }

@@ -1,4 +1,4 @@
-//! Builders of admin operations: set options first, then `.await`.
+//! Builders for admin operations. Set any options first, then `.await` the builder.
 
 use std::{fmt, future::IntoFuture, pin::Pin, time::Duration};
 
@@ -16,11 +16,12 @@ use crate::{
     model::error::Result,
 };
 
-/// Time between two looks at the cluster.
+/// Interval at which the cluster is polled while waiting for an admin operation.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An admin operation; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
-/// [`Order::wait`] once it is carried out. To submit it again changes nothing.
+/// An admin operation, created by the methods of [`Admin`]. Awaiting it returns once the cluster has recorded the
+/// operation. Use [`Order::wait`] to wait for completion instead. Submitting the same operation again has no effect,
+/// except that a shard whose split has finished is split again.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Order {
@@ -34,13 +35,13 @@ impl Order {
         Self { admin: admin.clone(), request, deadline: None }
     }
 
-    /// Sets the time within which the cluster must take the operation; by default that of the client's other calls.
+    /// Sets the timeout for the cluster to accept the operation. Defaults to the client's deadline for other calls.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Waits until the operation is carried out, but at most for this time. The operation stands if the time is too short.
+    /// Waits up to `time` for the operation to complete. The operation is not cancelled if the wait times out.
     pub fn wait(self, time: Duration) -> Wait<'static> {
         Wait { order: self, time, on_progress: None }
     }
@@ -60,7 +61,7 @@ impl IntoFuture for Order {
     }
 }
 
-/// An operation that removes nodes for good; made by [`Admin::remove`].
+/// An admin operation that permanently removes nodes, created by [`Admin::remove`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Removal {
@@ -74,29 +75,30 @@ impl Removal {
         Self { order: Order::new(admin, what), nodes }
     }
 
-    /// Tells which nodes will get the replicas, and which shards will have fewer. Changes nothing.
+    /// Predicts which nodes will receive the removed nodes' replicas, and which shards will be left with fewer
+    /// replicas. This doesn't change the cluster.
     ///
     /// # Errors
-    /// `Invalid` if a node is no member, or a shard would lose all its replicas.
+    /// Fails with `Invalid` if a node is not a member, or if a shard would lose all its replicas.
     pub async fn forecast(&self) -> Result<Forecast> {
         let layout = self.order.admin.layout().await?;
         Forecast::new(&layout, &layout.members(&self.nodes)?)
     }
 
-    /// Removes the nodes even if shards then survive fewer failures ([`Forecast::weakened`]). Otherwise such an operation is
-    /// refused as `Invalid`.
+    /// Allows the removal even if some shards will tolerate fewer failures afterwards (see [`Forecast::weakened`]). By
+    /// default, that is rejected with `Invalid`.
     pub fn allow_fewer_replicas(mut self) -> Self {
         self.order.request = Request::Remove { nodes: self.nodes.clone(), allows_fewer: true };
         self
     }
 
-    /// The same as [`Order::deadline`].
+    /// Sets the timeout for the cluster to accept the removal. See [`Order::deadline`].
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.order = self.order.deadline(deadline);
         self
     }
 
-    /// The same as [`Order::wait`]: waits until the nodes are no members any more.
+    /// Waits up to `time` for the nodes to leave the cluster. See [`Order::wait`].
     pub fn wait(self, time: Duration) -> Wait<'static> {
         self.order.wait(time)
     }
@@ -111,10 +113,10 @@ impl IntoFuture for Removal {
     }
 }
 
-/// An operation that is followed until it is carried out; made by [`Order::wait`].
+/// Submits an admin operation and waits for it to complete. Created by [`Order::wait`].
 ///
-/// `.await` returns how far it has come. If the time was too short, [`Progress::is_done`] is false, and the cluster goes
-/// on with the operation. An operation that the cluster can't take yet is submitted again.
+/// Awaiting it returns the operation's progress. If the wait times out, [`Progress::is_done`] is false and the cluster
+/// continues the operation. If the cluster can't accept the operation yet, the submission is retried.
 #[must_use = "nothing is submitted until it is awaited"]
 pub struct Wait<'a> {
     order: Order,
@@ -131,7 +133,7 @@ impl fmt::Debug for Wait<'_> {
 }
 
 impl Wait<'_> {
-    /// Calls this closure with each look at the cluster, about twice a second.
+    /// Sets a callback that receives the operation's progress each time the cluster is polled, about twice a second.
     pub fn on_progress<'a>(self, on_progress: impl FnMut(&Progress) + Send + 'a) -> Wait<'a> {
         Wait { order: self.order, time: self.time, on_progress: Some(Box::new(on_progress)) }
     }
@@ -145,7 +147,7 @@ impl Wait<'_> {
             }
         };
 
-        // A split with an unknown outcome is not submitted again, since the shard could be split twice.
+        // A split with an unknown outcome is not retried, because the shard could be split twice.
         let (submitter, goal) = loop {
             let given = async {
                 let submitter = self.order.submitter().await?;

@@ -1,4 +1,4 @@
-//! Follows an operation until it is carried out, by one look at the cluster after another.
+//! Tracks the progress of an admin operation by polling the cluster until the operation completes.
 
 use std::{fmt, ops::RangeInclusive};
 
@@ -15,27 +15,27 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// How far an operation is carried out.
+/// The progress of an admin operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// Number of shards that are done.
+    /// Number of shards for which the operation has finished.
     pub done: usize,
-    /// Number of shards that the operation changes.
+    /// Total number of shards that the operation changes.
     pub total: usize,
-    /// The steps that are being taken, or that wait.
+    /// The operation's steps that are in progress or blocked.
     pub steps: Vec<Step>,
     is_done: bool,
 }
 
 impl Progress {
-    /// Whether the operation is carried out.
+    /// Returns whether the operation has completed.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// The part that is done, in percent, with what new replicas have been sent.
+    /// Returns the operation's progress as a percentage, including partial data transfers to new replicas.
     #[must_use]
     pub fn percent(&self) -> u8 {
         if self.is_done {
@@ -51,14 +51,14 @@ impl Progress {
         u8::try_from(percent).unwrap_or(99).min(99)
     }
 
-    /// The operation was not taken yet.
+    /// Returns the progress of an operation that the cluster has not accepted yet because of `error`.
     pub(crate) fn not_taken(error: &Error) -> Self {
         let step = Step { shard: None, reason: Reason::NotTaken(error.message().to_owned()) };
         Self { steps: vec![step], ..Self::default() }
     }
 }
 
-/// "3 of 13 shards done; shard 7: 62 % sent to node 4".
+/// Formats the progress, for example as "3 of 13 shards done; shard 7: 62 % sent to node 4".
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = (self.total > 1).then(|| format!("{} of {} shards done", self.done, self.total));
@@ -71,31 +71,32 @@ impl fmt::Display for Progress {
     }
 }
 
-/// The state to which an operation leads.
+/// The cluster state in which an admin operation is complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// The cluster changes by itself.
+    /// The plan was accepted, so the cluster may make changes automatically.
     Accepted,
-    /// The node takes replicas.
+    /// The node is active and accepts replicas.
     Active(NodeId),
-    /// The node is being drained and holds no replica.
+    /// The node is marked as draining and no longer holds any replicas.
     Drained(NodeId),
-    /// The nodes are no members any more.
+    /// The nodes are no longer members of the cluster.
     Removed(Vec<NodeId>),
-    /// The shard has its replicas on these nodes.
+    /// The shard's replicas are on exactly these nodes.
     Placed(ShardId, Vec<NodeId>),
-    /// The shard is split. It had this arc, and may have been splitting into a new shard already.
+    /// The shard has been split. The other fields record its state at submission: the child shard of a split that was
+    /// already in progress, if any, and its range of the hash ring.
     Split(ShardId, Option<ShardId>, Option<RangeInclusive<u64>>),
-    /// The node leads the shard.
+    /// The node is the shard's leader.
     Led(ShardId, NodeId),
 }
 
-/// An operation that is followed.
+/// Tracks an admin operation's progress towards its goal across successive cluster layouts.
 #[derive(Debug)]
 pub(crate) struct ProgressTracker {
     goal: Goal,
     total: usize,
-    /// Whether the map has shown the operation. Until then it may be a map from before it.
+    /// Whether a shard map has reflected the operation yet. Until one has, a polled map may predate the operation.
     has_begun: bool,
 }
 
@@ -104,10 +105,10 @@ impl ProgressTracker {
         Self { goal, total: 0, has_begun: false }
     }
 
-    /// How far the operation is carried out.
+    /// Returns the operation's progress according to `layout`.
     ///
     /// # Errors
-    /// `Conflict` if a later operation has replaced it.
+    /// Fails with `Conflict` if a later operation superseded this one.
     pub(crate) fn check(&mut self, layout: &Layout) -> Result<Progress> {
         let (is_done, steps) = match self.goal.clone() {
             Goal::Active(node) => {
@@ -140,13 +141,14 @@ impl ProgressTracker {
             Goal::Led(shard, to) => leader_transfer_progress(layout.known_shard(shard)?, to),
         };
 
-        // The total only grows, so `done` can't underflow when more shards come to have a step.
+        // The total only grows, so `done` can't underflow when more shards get a pending step.
         let left = steps.iter().filter(|step| step.shard.is_some()).count();
         self.total = self.total.max(left);
         Ok(Progress { done: self.total - left, total: self.total, steps, is_done })
     }
 
-    /// Whether nodes that are to give up their replicas hold none any more, and the steps of the shards that they hold.
+    /// Returns whether `nodes` are fully drained of replicas, and the pending steps of the shards that still involve
+    /// them.
     fn drain_progress(&mut self, nodes: &[NodeId], layout: &Layout) -> Result<(bool, Vec<Step>)> {
         let is_active = |node: &&NodeId| layout.node(**node).is_some_and(|node| node.standing.takes_replicas());
         let kept: Vec<_> = nodes.iter().filter(is_active).copied().collect();

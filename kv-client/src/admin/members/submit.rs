@@ -1,7 +1,7 @@
 //! Submits admin operations.
 //!
-//! Each operation is first checked against the cluster as it is, so that a mistake gets a sentence that names its cause. The
-//! cluster checks it again when it records it.
+//! Each operation is first validated against the current cluster state, so that a mistake produces an error message
+//! that names the cause. The cluster validates the operation again when it records it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,10 +25,10 @@ use crate::{
     net::{call::AdminOperation, cluster::Cluster},
 };
 
-/// How often a plan is made anew because the shard's replicas have changed meanwhile.
+/// Maximum number of attempts to submit a placement plan for a shard whose replicas keep changing concurrently.
 const PLANS_MAX: usize = 4;
 
-/// The content of an operation.
+/// The kind and parameters of an admin operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     Accept,
@@ -42,16 +42,17 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Whether the operation may be submitted again after this error. A shard could be split twice.
+    /// Returns whether the operation can safely be resubmitted after `error`. A split can only be resubmitted if it
+    /// certainly wasn't applied, because the shard could otherwise be split twice.
     pub(crate) fn may_retry(&self, error: &Error) -> bool {
         !matches!(self, Self::Split(_)) || error.outcome() == Outcome::NotApplied
     }
 }
 
-/// The cluster that gets an operation, and the time within which it must take it.
+/// Submits admin operations to a cluster, with a timeout for the cluster to accept them.
 ///
-/// The time counts from when the operation is sent. A look at the cluster before that waits for silent nodes, which are often
-/// the reason for the operation.
+/// The timeout starts when the operation is sent. It excludes the preceding status query, which waits for unresponsive
+/// nodes, and those are often the reason for the operation.
 #[derive(Debug)]
 pub(crate) struct Submitter<'a> {
     pub(crate) cluster: &'a Arc<Cluster>,
@@ -59,10 +60,10 @@ pub(crate) struct Submitter<'a> {
 }
 
 impl Submitter<'_> {
-    /// Submits an operation. Returns the state to which it leads.
+    /// Submits an operation, and returns the cluster state in which it will be complete.
     pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
         let layout = fetch_cluster_detail(self.cluster).await?.layout;
-        // Every version hands leaderships over.
+        // All versions support leadership transfers.
         if !matches!(what, Request::TransferLeadership { .. }) {
             layout.check_level()?;
         }
@@ -121,7 +122,7 @@ impl Submitter<'_> {
     async fn cancel_drain(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
         let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
         self.set_member_state(node, Wanted::Active).await?;
-        // From level 3 on the cluster withdraws these plans by itself, in the same entry.
+        // At level 3 and higher, the cluster withdraws these plans itself, in the same Raft entry.
         if was_to_go && layout.level < Level::PLAN_WITHDRAWAL.0 {
             let layout = fetch_cluster_detail(self.cluster).await?.layout;
             let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
@@ -139,12 +140,13 @@ impl Submitter<'_> {
         if !allows_fewer && forecast.weakened().next().is_some() {
             return Err(invalid(format!("{forecast}\nadd a node first, or allow fewer replicas")));
         }
-        // The first member of a host stands for all.
+        // The first member of a host represents all of that host's members.
         let is_implied = |node: NodeId| layout.host_of(node) != node && nodes.contains(&layout.host_of(node));
         for node in nodes.iter().filter(|node| !is_implied(**node)) {
             self.set_member_state(*node, Wanted::Leaving).await?;
         }
-        // The cluster moves replicas by itself only where there is room.
+        // The cluster only moves a replica automatically if another node can take it, so shards that shrink need an
+        // explicit plan.
         for loss in &forecast.losses {
             self.place(layout, loss.shard, |shard| {
                 let planned = shard.planned_nodes();
@@ -156,8 +158,8 @@ impl Submitter<'_> {
         Ok(Goal::Removed(nodes))
     }
 
-    /// Plans the replicas of a shard. `nodes_of` says on which nodes they are to be, and is asked again if the shard has
-    /// changed meanwhile. Returns these nodes.
+    /// Submits a placement plan for a shard and returns the planned nodes. `nodes_of` chooses the nodes for the
+    /// replicas, and is called again if the shard changes concurrently.
     async fn place(
         &self,
         layout: &Layout,
@@ -167,7 +169,8 @@ impl Submitter<'_> {
         self.plan(layout, shard, false, nodes_of).await
     }
 
-    /// Works like [`place`](Self::place). With `even_if_same` it also sends a plan that the shard has already.
+    /// Like [`place`](Self::place), but if `even_if_same` is set, submits the plan even when it matches the shard's
+    /// current plan.
     async fn plan(
         &self,
         layout: &Layout,
@@ -190,7 +193,8 @@ impl Submitter<'_> {
                 Err(error) => return Err(error),
             };
 
-            // The shard may have changed since the client looked. If it has not, the same plan would be refused again.
+            // The shard may have changed since the layout was fetched. If it hasn't, the same plan would be rejected
+            // again.
             let now = fetch_cluster_detail(self.cluster).await?.layout.known_shard(shard)?.clone();
             plans += 1;
             if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
@@ -215,7 +219,8 @@ impl Submitter<'_> {
             return Ok(goal);
         }
         match self.send(&AdminOperation::Split { shard, epoch }).await {
-            // A second attempt is refused if the first was taken, though its answer was lost.
+            // If the first attempt was accepted but its response was lost, the retry is rejected. Check whether the
+            // split has started.
             Err(error) if error.outcome() == Outcome::Unknown => {
                 let layout = fetch_cluster_detail(self.cluster).await?.layout;
                 let now = layout.known_shard(shard)?;
@@ -225,8 +230,9 @@ impl Submitter<'_> {
         }
     }
 
-    /// Hands a leadership over, and makes the node the preferred leader: the others would give the leadership back to the
-    /// present one. In a cluster of an older version that can't be changed.
+    /// Transfers leadership of a shard to `to` and makes that node the preferred leader, because leadership would
+    /// otherwise return to the current preferred leader. Clusters running an older version can't change the preferred
+    /// leader.
     async fn transfer_leadership(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;
         let standing = layout.member(to)?.standing;
@@ -242,8 +248,9 @@ impl Submitter<'_> {
                 nodes.sort_by_key(|node| *node != to);
                 Ok(nodes)
             };
-            // The cluster marks the choice as an operator's even if the node is preferred already. It would refuse that
-            // during a split, which must not keep the leadership from being handed over.
+            // Send the plan even if the node is already preferred, so that the cluster marks the choice as an
+            // operator's. Skip that while the shard is changing: during a split the cluster would reject the plan,
+            // which must not block the leadership transfer.
             let can_mark = layout.level >= Level::LEADER_PLACEMENT.0 && layout.known_shard(shard)?.reason.is_none();
             self.plan(layout, shard, can_mark, to_first).await?;
         }
@@ -252,11 +259,11 @@ impl Submitter<'_> {
     }
 }
 
-/// The nodes of a shard with one in the place of another.
+/// Returns the shard's planned nodes with `from` replaced by `to`.
 fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
     let mut nodes = shard.planned_nodes();
     match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {
-        // The operation was submitted before.
+        // The same move was already submitted.
         (None, true) => {}
         (None, false) => return Err(no_replica(shard, from)),
         (Some(_), true) => {

@@ -1,4 +1,4 @@
-//! Puts a [`Layout`] together from the shard map and the answers of the nodes.
+//! Builds a [`Layout`] from the shard map and the nodes' status responses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use super::{
 use crate::text::shown;
 
 impl Layout {
-    /// The layout by this map and these answers.
+    /// Builds the layout from a shard map and the nodes' status responses.
     pub(crate) fn new(map: &ShardMap, responses: &BTreeMap<NodeId, NodeQueryResult>) -> Self {
         let answers: BTreeMap<_, _> =
             responses.iter().filter_map(|(node, responses)| Some((*node, responses.answer.as_ref().ok()?))).collect();
@@ -72,7 +72,7 @@ impl Layout {
                         .try_fold(0_u64, |sum, shard| Some(sum.saturating_add(shard.data_bytes?)))
                 }),
                 room_bytes: answer.and_then(|answer| answer.status.room_bytes),
-                // A version that knows of levels always tells one.
+                // Every version that supports cluster levels reports a non-zero level.
                 is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
             }
         });
@@ -80,14 +80,15 @@ impl Layout {
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
 
-        // A node that is not founded yet, or runs an older build, tells a replication of 0.
+        // A node that is not bootstrapped yet, or that runs an older build, reports a replication factor of 0.
         let bootstrapped = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
         let newest_bootstrapped = bootstrapped.max_by_key(|status| status.settings_version);
 
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let seconds = notes.backup_seconds;
         let restore = restore_from_wire(notes.restore);
-        // After a recovery a shard may be closed although the meta shard knows of no restore. Older nodes tell only of that one.
+        // After a disaster recovery, a shard may be closed for a restore that the meta shard has no record of. Older
+        // nodes only report the restore recorded in the meta shard.
         let restoring = restore.is_running().then_some(restore.backup);
         let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leader_status?.restoring));
 
@@ -119,7 +120,8 @@ impl Layout {
         layout
     }
 
-    /// A replica is live if its node takes part in the cluster, and tells of no trouble with it.
+    /// Computes the cluster's current fault tolerance. A replica counts as live if its node is responsive, reachable
+    /// and has a working disk with all its files, and doesn't report an error for that replica.
     fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Tolerance {
         let troubled = answers.iter().flat_map(|(node, answer)| {
             let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
@@ -144,7 +146,7 @@ fn member_state(map: &ShardMap, node: NodeId) -> Standing {
     }
 }
 
-/// Whether any leader that answers hears the node.
+/// Returns whether any responding leader is in contact with `node`, or `None` if none of them lists it as a follower.
 fn has_leader_contact<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
     let followers = groups.filter_map(|group| group.leader_status).flat_map(|leading| &leading.followers);
     followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()

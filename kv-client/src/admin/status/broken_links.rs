@@ -1,4 +1,4 @@
-//! Links between nodes that are down although both ends run.
+//! Detects network links between nodes that are down even though both nodes are running.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -11,27 +11,29 @@ use kv_proto::v1;
 use super::report::NodeResponse;
 use crate::{admin::format::node_names, text::shown};
 
-/// The words with which a node refuses peers until it has the answer to its request to join.
+/// The error message with which a node rejects peers while it waits for the response to its join request.
 pub const STILL_JOINING: &str = "the node is still joining the cluster";
-/// The reason that a new node gives for a peer whose map lacks it.
+/// The error message that a new node reports for a peer whose shard map doesn't include the new node yet.
 pub const NOT_HEARD_OF: &str = "it has not heard of this node yet";
 
-/// A node that answers this client, and that some of its peers can't reach. Its text is a sentence.
+/// A connectivity failure: a node responds to this client, but some of its peers can't reach it. Displays as a
+/// sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokenLink {
-    /// The peers that try in vain.
+    /// The peers whose connection attempts fail.
     pub from: Vec<NodeId>,
-    /// The node.
+    /// The node that the peers can't reach.
     pub to: NodeId,
-    /// The address at which they try.
+    /// The address that the peers are trying to connect to.
     pub address: String,
-    /// The reason that the first of them gives.
+    /// The connection error reported by the first peer in `from`.
     pub reason: String,
 }
 
 impl BrokenLink {
-    /// All broken links that the nodes tell of. A node that does not answer is silent, and has none.
+    /// Returns all broken links that the nodes report. Links to a node that didn't respond to this client are omitted,
+    /// because that node counts as unresponsive instead.
     pub(crate) fn all(map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
         let mut links: BTreeMap<(NodeId, &str), Self> = BTreeMap::new();
         for (from, answer) in answers {
@@ -59,7 +61,7 @@ impl fmt::Display for BrokenLink {
     }
 }
 
-/// Whether a node answers, and most of the others that answer can't reach it.
+/// Returns whether `node` responds to this client while most of the other responding nodes can't reach it.
 pub(crate) fn is_unreachable(node: NodeId, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> bool {
     let failing = answers.iter().filter(|(from, answer)| {
         answer.status.unreached.iter().any(|peer| peer.node == node.0 && !is_part_of_a_join(map, **from, peer))
@@ -67,7 +69,8 @@ pub(crate) fn is_unreachable(node: NodeId, map: &ShardMap, answers: &BTreeMap<No
     answers.contains_key(&node) && 2 * failing.count() >= answers.len().max(2)
 }
 
-/// Whether the peer was reached, and has refused only because one of the two has just joined. The next attempt succeeds.
+/// Returns whether the peer was reachable and only rejected the connection because one of the two nodes just joined. In
+/// that case the next attempt will succeed.
 fn is_part_of_a_join(map: &ShardMap, from: NodeId, peer: &v1::UnreachedPeer) -> bool {
     let is_new = |node| map.members.standing(node) == Standing::Filling;
     match peer.reason.as_str() {

@@ -1,7 +1,8 @@
-//! Finds the reason why a change of a shard's replicas takes time.
+//! Diagnoses why a change to a shard's replicas has not finished yet.
 //!
-//! The shard's leader carries out a plan step by step: it has new replicas created and filled, gives them their votes,
-//! and removes former replicas. These reasons follow from what the leader says about its followers, by the same rules.
+//! The shard's leader executes a plan step by step: it has the new replicas created and caught up, promotes them to
+//! voters, and removes the old replicas. This module applies the same rules to the follower progress that the leader
+//! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +16,21 @@ use super::{
     report::NodeResponse,
 };
 
-/// A replica that lacks at most this many entries has caught up: under load a few are always on their way.
+/// Maximum number of entries by which a replica can lag and still count as caught up. Under load, some entries are
+/// always in flight.
 const ENTRIES_BEHIND_MAX: u64 = 1_000;
 
-/// The group of a shard, by the words of its replicas.
+/// The state of a shard's Raft group, as reported by its replicas.
 #[derive(Debug)]
 pub(crate) struct Group<'a> {
-    /// The node that leads, by the replica with the newest term.
+    /// The leader's node, according to the replica with the highest term.
     pub(crate) leader: Option<NodeId>,
-    /// The leader's own words, if it answers.
+    /// The status reported by the leader itself, if it responded.
     pub(crate) leader_status: Option<&'a v1::ShardStatus>,
 }
 
 impl<'a> Group<'a> {
-    /// The groups of these shards.
+    /// Returns the state of each shard's Raft group, based on the nodes' status responses.
     pub(crate) fn all(
         shards: impl Iterator<Item = ShardId>,
         answers: &BTreeMap<NodeId, &'a NodeResponse>,
@@ -51,7 +53,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.
+    /// Returns the next step of a pending change to the shard, or what the change is waiting for. Returns `None` if no
+    /// change is due.
     pub(crate) fn reason(&self, shard: &Shard, layout: &Layout) -> Option<Reason> {
         let planned = shard.planned_nodes();
         let has_to_go = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
@@ -92,7 +95,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The reason why the cluster has not planned a change that is due.
+/// Returns why the cluster has not yet planned a change that is due for the shard.
 fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let nodes = shard.nodes();
     let stays = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing.takes_replicas());
@@ -102,7 +105,7 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
     let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
 
-    // The leader of the meta shard plans replicas only on nodes that it reaches.
+    // The meta shard's leader only places replicas on nodes that it can reach.
     let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
     let reached: Vec<_> =
         takers.iter().copied().filter(|node| unreachable(layout, planner, &[node.node]).is_none()).collect();
@@ -124,7 +127,7 @@ fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     }
 }
 
-/// The broken links between a leader and these nodes, if there are any.
+/// Returns `Reason::Unreachable` if any link between `leader` and one of `nodes` is broken.
 fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Option<Reason> {
     let leader = leader?;
     let is_between = |link: &&BrokenLink| {
@@ -135,7 +138,7 @@ fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Opt
     (!links.is_empty()).then_some(Reason::Unreachable { links })
 }
 
-/// The next step of a plan, by what the shard's leader says.
+/// Returns the next step of a shard's placement plan, based on the status reported by the shard's leader.
 fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatus, layout: &Layout) -> Reason {
     let follower = |replica: &Replica| leader_status.followers.iter().find(|follower| follower.replica == replica.id);
     let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);
@@ -153,7 +156,7 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatu
             }) => return Reason::SendingFiles { node, sent_bytes, bytes },
             Some(follower) if follower.snapshot => return Reason::Sending { node, percent: None },
             Some(follower) if !follower.active => {
-                // A replica answers its leader for the first time once it has been created.
+                // A replica can't respond to its leader until it has been created.
                 let is_new = follower.matched == 0 && layout.node(node).is_some_and(|node| node.report.is_ok());
                 let reason = if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
                 return unreachable(layout, shard.leader, &[node]).unwrap_or(reason);
@@ -168,7 +171,8 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatu
 
     let nodes = |replicas: &mut dyn Iterator<Item = &Replica>| replicas.map(|replica| replica.node).collect::<Vec<_>>();
     let silent = nodes(&mut plan.replicas.iter().filter(is_silent));
-    // The leader waits only if the group would have no majority, or fewer voters that answer than now.
+    // The leader only waits if the new configuration would have no quorum, or fewer responsive voters than the current
+    // one.
     let answering = plan.replicas.len() - silent.len();
     let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
     let is_smaller = plan.replicas.len() < shard.replicas.len();

@@ -1,4 +1,4 @@
-//! Sentences about the changes that a cluster is about to make by itself, and about what they wait for.
+//! Describes the changes that a cluster is about to make automatically, and what they are waiting for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use super::layout::{Layout, Node, Shard, Standing};
 use crate::admin::format::{node_names, shard_names, size};
 
 impl Layout {
-    /// The rules by which the cluster changes by itself, and the changes that are due by them, a sentence each. `None`
-    /// without an [`outlook`](Self::outlook).
+    /// Describes the cluster's rules for automatic changes, followed by the changes that are currently due, in one
+    /// sentence each. Returns `None` if the layout has no [`outlook`](Self::outlook).
     #[must_use]
     pub fn plan(&self) -> Option<Vec<String>> {
         let outlook = self.outlook.as_ref()?;
@@ -26,13 +26,14 @@ impl Layout {
         Some([plan, due].concat())
     }
 
-    /// Whether the leaders are gathered on few nodes. False without an [`outlook`](Self::outlook).
+    /// Returns whether the cluster concentrates shard leaders on a few nodes. Returns false if the layout has no
+    /// [`outlook`](Self::outlook).
     #[must_use]
     pub fn gathers_leaders(&self) -> bool {
         self.outlook.as_ref().is_some_and(|outlook| outlook.gathers_leaders)
     }
 
-    /// Sentences about the things that wait and are no step of a shard.
+    /// Describes pending work that is not a step in changing a particular shard, in one sentence per item.
     pub(super) fn pending(&self) -> Vec<String> {
         let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling_obstacle(node)).collect();
         pending.extend(self.due_changes());
@@ -45,7 +46,7 @@ impl Layout {
         pending
     }
 
-    /// The reason why a node that is being filled gets nothing.
+    /// Explains why a filling node is not receiving any replicas, if the cause is too little disk space.
     fn filling_obstacle(&self, node: &Node) -> Option<String> {
         if node.standing != Standing::Filling {
             return None;
@@ -74,7 +75,8 @@ impl Layout {
         if shards < outlook.shards_min {
             due.push(format!("the cluster has grown, and splits its {shards} shards into {}", outlook.shards_min));
         }
-        // A cluster that grows splits its widest shards first. Widths differ by factors of two, and by rounding.
+        // A growing cluster splits the shards with the widest hash ranges first. Widths differ by factors of two, plus
+        // rounding errors.
         let width = |shard: &Shard| shard.arc.as_ref().map_or(0, |arc| arc.end().saturating_sub(*arc.start()));
         let widest = self.shards.iter().map(width).max().unwrap_or(0);
         let is_needed = |shard: &Shard| shards < outlook.shards_min && width(shard) / 3 >= widest / 4;
@@ -82,7 +84,7 @@ impl Layout {
         due
     }
 
-    /// The nodes that hold up the splits of these shards, a sentence each.
+    /// Describes the nodes that block the splits of the shards selected by `is_due`, in one sentence per node.
     fn obstacles_to_splits(&self, is_due: impl Fn(&Shard) -> bool) -> impl Iterator<Item = String> {
         let mut obstacles = BTreeMap::new();
         for shard in self.shards.iter().filter(|shard| shard.shard != META_SHARD && is_due(shard)) {
@@ -99,7 +101,7 @@ impl Layout {
         obstacles.into_iter().map(|(node, (verb, what))| format!("splits wait for node {node}, which {verb} {what}"))
     }
 
-    /// The moves that begin when a person accepts the plan, a sentence for each cause.
+    /// Describes the replica moves that will start once an operator accepts the plan, in one sentence per cause.
     fn moves_after_acceptance(&self) -> Vec<String> {
         let mut moves = Vec::new();
         let hosts: BTreeSet<_> =

@@ -1,4 +1,4 @@
-//! The nodes of a layout by the machines that they run on.
+//! Groups the nodes of a layout by the host that they run on.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,9 @@ use kv_core::types::NodeId;
 use super::layout::{Layout, Node, Standing};
 
 impl Layout {
-    /// One node for each host, ascending by id: its first member, with the sums of all its members and the worst of their
-    /// conditions. They share a disk, so the least free space counts.
+    /// Returns one aggregated node per host, sorted by id. Each is the host's first member, with counts summed over all
+    /// members and the worst of their health indicators. The members share a disk, so the smallest reported free space
+    /// is used.
     #[must_use]
     pub fn hosts(&self) -> Vec<Node> {
         let mut hosts = BTreeMap::<NodeId, Node>::new();
@@ -18,29 +19,32 @@ impl Layout {
         hosts.into_values().collect()
     }
 
-    /// The members that an id stands for: all of its host for a first member, and otherwise that one alone.
+    /// Returns the members that `id` refers to: all members of a host if `id` is that host's first member, and
+    /// otherwise just that node.
     #[must_use]
     pub fn members_of(&self, id: NodeId) -> Vec<NodeId> {
         self.nodes.iter().filter(|node| node.node == id || node.host == id).map(|node| node.node).collect()
     }
 
-    /// The host of a node.
+    /// Returns the id of a node's host, which is the id of the host's first member.
     #[must_use]
     pub fn host_of(&self, node: NodeId) -> NodeId {
         self.node(node).map_or(node, |node| node.host)
     }
 
-    /// The number of hosts that take replicas.
+    /// Returns the number of hosts that accept new replicas.
     #[must_use]
     pub fn active_hosts(&self) -> usize {
         self.nodes.iter().filter(|node| node.node == node.host && node.standing.takes_replicas()).count()
     }
 
-    /// The command that adds a node, quoted for advice. It also joins a cluster that was founded with `--cluster`.
+    /// Returns the command that adds a node, quoted for inclusion in advice. The command also works for a cluster that
+    /// was bootstrapped with `--cluster`.
     #[doc(hidden)]
     #[must_use]
     pub fn command_to_add_node(&self) -> String {
-        // The new node may take a silent node's address, and only a node that is not listed can never found a cluster.
+        // Leave out unresponsive nodes. The new node may reuse such an address, and a node that is listed in its own
+        // `--peers` could bootstrap a new cluster.
         let hosts = self.nodes.iter().filter(|node| node.node == node.host && !node.is_silent());
         let peers: Vec<_> = hosts.take(3).map(|node| crate::text::shown(node.peer_address.as_bytes())).collect();
         let peers = if peers.is_empty() { "HOST:PORT".to_owned() } else { peers.join(",") };
@@ -50,7 +54,7 @@ impl Layout {
         )
     }
 
-    /// Whether one of `others` is on the host of a node.
+    /// Returns whether any node in `others` runs on the same host as `node`.
     pub(crate) fn shares_host(&self, node: &Node, others: &[NodeId]) -> bool {
         others.iter().any(|other| self.host_of(*other) == node.host)
     }

@@ -1,4 +1,4 @@
-//! Nodes with their standings, and shards with the changes of their replicas that are under way.
+//! The cluster layout: nodes with their member states, and shards with their in-progress replica changes.
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -19,66 +19,67 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// The reason why a member has no report if another node answers in its place.
+/// The error recorded in place of a member's report when a different node responds at that member's address.
 pub const ADDRESS_TAKEN: &str = "another node has its address";
 
-/// The level from which on the members of a cluster can change.
+/// The lowest cluster level that supports membership changes.
 const MEMBERSHIP_CHANGE_LEVEL: u32 = 2;
 
-/// The members of a cluster, and where its replicas are; made by [`Admin::layout`](crate::admin::Admin::layout).
+/// A cluster's members and replica placement, returned by [`Admin::layout`](crate::admin::Admin::layout).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Layout {
-    /// The version of the map that says so.
+    /// The version of the shard map that this layout is based on.
     pub map_version: MapVersion,
-    /// The cluster's level. From 2 on its members can change.
+    /// The cluster's feature level. Membership changes require level 2 or higher.
     pub level: u32,
-    /// Whether the level stays until [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade).
+    /// Whether the cluster's feature level is held until [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade)
+    /// is called.
     pub is_level_held: bool,
-    /// All members, ascending by id.
+    /// All members of the cluster, sorted by id.
     pub nodes: Vec<Node>,
-    /// Nodes that were removed. They never come back under their ids.
+    /// The ids of nodes that were removed from the cluster. A removed node can never rejoin with the same id.
     pub removed: BTreeSet<NodeId>,
-    /// All shards, ascending by id; the meta shard is 0.
+    /// All shards, sorted by id. The meta shard has id 0.
     pub shards: Vec<Shard>,
-    /// Whether the cluster changes nothing by itself until [`Admin::accept_plan`](crate::admin::Admin::accept_plan).
+    /// Whether automatic changes are disabled until [`Admin::accept_plan`](crate::admin::Admin::accept_plan) is called.
     pub awaits_acceptance: bool,
-    /// The changes that the cluster is about to make by itself; `None` if no leader of the meta shard tells them.
+    /// The changes that the cluster is about to make automatically, or `None` if no meta shard leader reported them.
     pub outlook: Option<Outlook>,
-    /// The number of replicas that a shard should have; `None` if no node tells it.
+    /// The target number of replicas per shard, or `None` if no node reported it.
     pub replication: Option<usize>,
-    /// The number of shards at the founding; `None` if no node tells it.
+    /// The number of shards that the cluster was bootstrapped with, or `None` if no node reported it.
     pub founded_shards: Option<u32>,
-    /// The failures that the cluster can bear now.
+    /// The failures that the cluster can currently tolerate.
     pub tolerance: Tolerance,
-    /// Nodes that answer, and that peers can't reach.
+    /// Connectivity failures, in which a node responds to this client but can't be reached by some of its peers.
     pub broken_links: Vec<BrokenLink>,
-    /// The time of the last backup; `None` if there was none, or no leader of the meta shard tells it.
+    /// The time of the last backup, or `None` if there has been no backup or no meta shard leader reported it.
     pub last_backup: Option<std::time::SystemTime>,
-    /// The id of the backup that is being restored. Until that has ended, the cluster serves no keys.
+    /// The id of the backup that is being restored, if any. The cluster doesn't serve keys until the restore finishes.
     pub restoring: Option<String>,
-    /// The settings that change while the cluster runs; empty if no node tells them.
+    /// The settings that can be changed while the cluster is running. Empty if no node reported them.
     pub settings: Vec<Setting>,
 }
 
-/// The standing of a node in its cluster.
+/// The membership state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Standing {
-    /// It takes replicas and leaderships.
+    /// The node accepts replicas and can lead shards.
     Active,
-    /// Its replicas and leaderships move to other nodes. It stays a member.
+    /// The node's replicas and leaderships are being moved to other nodes. The node remains a member.
     Draining,
-    /// It was silent for so long that its replicas are made anew on other nodes.
+    /// The node was unresponsive for long enough that its replicas are being rebuilt on other nodes.
     Dead,
-    /// It is being removed. Once it holds no replica, it is no member any more.
+    /// The node is being removed. It leaves the cluster once it holds no replicas.
     Leaving,
-    /// It joined, or was drained before, and gets its share of the replicas.
+    /// The node is receiving its share of the replicas, after joining the cluster or after being drained.
     Filling,
 }
 
 impl Standing {
-    /// The word for it, in lower case.
+    /// Returns the lowercase name of the membership state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -90,80 +91,86 @@ impl Standing {
         }
     }
 
-    /// Whether the node takes new replicas.
+    /// Returns whether a node in this state accepts new replicas.
     #[must_use]
     pub fn takes_replicas(self) -> bool {
         matches!(self, Self::Active | Self::Filling)
     }
 }
 
-/// A member of the cluster.
+/// A member of the cluster, with its configuration and health.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Node {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// The first member of its process, which may be the node itself.
+    /// The id of the first member in the node's server process, which may be the node itself.
     pub host: NodeId,
-    /// The address that it announces to clients; empty if it has announced none.
+    /// The address that the node advertises to clients. Empty if it has not advertised one.
     pub client_address: String,
-    /// Its address for other nodes.
+    /// The address at which other nodes connect to this node.
     pub peer_address: String,
-    /// Its failure domain; empty if it is one of its own.
+    /// The node's failure domain. If empty, the node is a failure domain of its own.
     pub zone: String,
-    /// Its share of the load relative to other nodes.
+    /// The node's share of the load, relative to the weights of the other nodes.
     pub weight: u32,
-    /// Its standing.
+    /// The node's membership state.
     pub standing: Standing,
-    /// Number of replicas that it holds, with that of the meta shard.
+    /// Number of replicas on the node, including any replica of the meta shard.
     pub replicas: usize,
-    /// Number of shards that it leads, with the meta shard.
+    /// Number of shards that the node leads, including the meta shard.
     pub leads: usize,
-    /// The address at which this client asked it; empty if none is known.
+    /// The address at which this client queried the node. Empty if no address is known.
     pub asked_at: String,
-    /// The node's own report, or the reason why there is none.
+    /// The status that the node reported, or the reason it couldn't be fetched.
     pub report: std::result::Result<NodeReport, String>,
-    /// The commit that its software was built from; `None` if unknown.
+    /// The Git commit that the node's binary was built from, or `None` if unknown.
     pub commit: Option<String>,
-    /// Whether other nodes hear it; `None` if none can tell.
+    /// Whether any shard leader is in contact with the node, or `None` if no leader reported on it.
     pub is_heard: Option<bool>,
-    /// Whether it answers this client, while most other nodes can't reach it.
+    /// Whether the node responds to this client while most other nodes can't reach it.
     pub is_unreachable: bool,
-    /// Whether most nodes that share a shard with it find it slow, so that it gives its leaderships away.
+    /// Whether most nodes that share a shard with this node consider it slow. A slow node transfers its leaderships to
+    /// other nodes.
     pub is_slow: bool,
-    /// Whether its disk does not answer, so that it helps to commit no write.
+    /// Whether the node's disk is stalled, so that the node can't help commit writes.
     pub is_stalled: bool,
-    /// Whether it is repairing data files that another program has destroyed. It could not start again without them.
+    /// Whether the node is repairing data files that another program destroyed. The node can't restart without those
+    /// files.
     pub lacks_files: bool,
-    /// Why it is not ready; `None` if it is, or does not tell.
+    /// The reason the node is not ready, or `None` if it is ready or didn't report a reason.
     pub unready_reason: Option<String>,
-    /// Whether its version is too old for members that change; `None` if it does not answer.
+    /// Whether the node's version is too old to support membership changes, or `None` if the node didn't respond.
     pub is_too_old: Option<bool>,
-    /// Bytes of keys and values in the newest checkpoints of its replicas; `None` if it does not tell.
+    /// Total size in bytes of the keys and values in the latest checkpoints of the node's replicas, or `None` if not
+    /// reported.
     pub data_bytes: Option<u64>,
-    /// Bytes of further data for which its disk has room; `None` if it does not tell.
+    /// Bytes of additional data that the node's disk can hold, or `None` if not reported.
     pub room_bytes: Option<u64>,
 }
 
 impl Node {
-    /// Whether it is ready, and its disk answers and has all files.
+    /// Returns whether the node can help commit writes: it is ready, its disk is not stalled, and no data files are
+    /// missing.
     pub(crate) fn can_commit(&self) -> bool {
         !self.is_stalled && !self.lacks_files && self.report.as_ref().is_ok_and(|report| report.ready)
     }
 
-    /// Whether neither this client nor any leader hears it.
+    /// Returns whether the node is unresponsive: it didn't respond to this client, and no leader is in contact with it.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.report.is_err() && self.is_heard != Some(true)
     }
 
-    /// Whether another node answers in its place, as an empty one does that is about to replace it.
+    /// Returns whether a different node responds at this node's address, for example an empty node that is about to
+    /// replace it.
     #[must_use]
     pub fn is_address_taken(&self) -> bool {
         self.report.as_ref().is_err_and(|reason| reason == ADDRESS_TAKEN)
     }
 
-    /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.
+    /// Returns whether the node has enough disk space for a replica of the shard, assuming that it does if its capacity
+    /// is unknown. The meta shard fits on any node.
     pub(crate) fn has_free_space_for(&self, shard: &Shard) -> bool {
         shard.shard == META_SHARD || self.room_bytes.is_none_or(|room| room > shard.data_bytes.unwrap_or(0))
     }
@@ -173,71 +180,75 @@ impl Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Replica {
-    /// Its id, never used again.
+    /// The replica's id. Replica ids are never reused.
     pub id: u64,
-    /// The node that holds it.
+    /// The node that holds the replica.
     pub node: NodeId,
 }
 
-/// A shard, its replicas, and what is to become of them.
+/// A shard, with its replicas and any pending changes to them.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Shard {
-    /// Its id; the meta shard is 0.
+    /// The shard's id. The meta shard has id 0.
     pub shard: ShardId,
-    /// The positions of the ring that it holds; `None` for the meta shard.
+    /// The range of hash ring positions that the shard owns, or `None` for the meta shard.
     pub arc: Option<RangeInclusive<u64>>,
-    /// The version of its row in the map, which grows when its arc or replicas change.
+    /// The version of the shard's entry in the shard map. It increases whenever the shard's hash range or replicas
+    /// change.
     pub epoch: Epoch,
-    /// Bytes of keys and values in its newest checkpoint; `None` if its leader does not tell.
+    /// Total size in bytes of the keys and values in the shard's latest checkpoint, or `None` if its leader didn't
+    /// report it.
     pub data_bytes: Option<u64>,
-    /// The node that leads it, if that is known.
+    /// The node that leads the shard, if known.
     pub leader: Option<NodeId>,
-    /// Whether that leader answers nobody, because its state is lost or disputed.
+    /// Whether the shard's leader has stopped serving requests, because its state is lost or disagrees with other
+    /// replicas.
     pub is_stopped: bool,
-    /// Its replicas. That of the preferred leader comes first.
+    /// The shard's replicas, with the preferred leader first.
     pub replicas: Vec<Replica>,
-    /// The change of its replicas that is under way.
+    /// The in-progress change to the shard's replicas, if any.
     pub plan: Option<Plan>,
-    /// The new shard that gets the upper half of its positions, while it is being split.
+    /// While the shard is being split, the new shard that will take over the upper half of its hash range.
     pub splits_into: Option<ShardId>,
-    /// Nodes that still have to copy these positions before the shard is split.
+    /// Nodes that still have to copy the upper half of the shard's hash range for a pending split.
     pub copying: Vec<NodeId>,
-    /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.
+    /// The next step of a pending change to the shard, or what the change is waiting for. `None` if no change is due.
     pub reason: Option<Reason>,
 }
 
-/// A change of a shard's replicas that is under way.
+/// An in-progress change to a shard's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
-    /// The replicas that the shard is to have. That of the preferred leader comes first.
+    /// The replicas that the shard will have after the change, with the preferred leader first.
     pub replicas: Vec<Replica>,
-    /// Other replicas that are still there.
+    /// Replicas that are not part of the target placement, but have not been removed yet.
     pub others: Vec<Replica>,
 }
 
 impl Shard {
-    /// The nodes that are to have a replica once no change is under way, the preferred leader first.
+    /// Returns the nodes that will hold the shard's replicas once any in-progress change finishes, with the preferred
+    /// leader first.
     #[must_use]
     pub fn planned_nodes(&self) -> Vec<NodeId> {
         let replicas = self.plan.as_ref().map_or(&self.replicas, |plan| &plan.replicas);
         replicas.iter().map(|replica| replica.node).collect()
     }
 
-    /// The nodes that have a replica, the preferred leader first.
+    /// Returns the nodes that currently hold the shard's replicas, with the preferred leader first.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.replicas.iter().map(|replica| replica.node).collect()
     }
 
-    /// Whether a node has a replica, is to have one, or still has to remove one.
+    /// Returns whether `node` holds a replica of the shard, is planned to receive one, or still has to remove one.
     pub(crate) fn involves(&self, node: NodeId) -> bool {
         let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.replicas.iter().chain(planned).any(|replica| replica.node == node)
     }
 
-    /// The same as a step with its shard.
+    /// Returns the shard's `reason` together with its id as a `Step`, or `None` if no change is due.
     #[must_use]
     pub fn step(&self) -> Option<Step> {
         Some(Step { shard: Some(self.shard), reason: self.reason.clone()? })
@@ -245,46 +256,48 @@ impl Shard {
 }
 
 impl Layout {
-    /// The reasons of all shards that are being changed: one sentence for all shards with the same reason, such
-    /// as "shards 1 and 2: 62 % sent to node 4".
-    /// Sentences about nodes that are silent or being filled follow, and about splits that are due.
+    /// Describes the status of all shards that are being changed. Shards with the same status share one sentence, such
+    /// as "shards 1 and 2: 62 % sent to node 4". These are followed by sentences about unresponsive or filling nodes,
+    /// and about splits that are due.
     #[must_use]
     pub fn sentences(&self) -> Vec<String> {
         [sentences(&self.shards.iter().filter_map(Shard::step).collect::<Vec<_>>()), self.pending()].concat()
     }
 
-    /// A node, if it is a member.
+    /// Returns the node with the given id, or `None` if it is not a member.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&Node> {
-        // A program may have sorted them otherwise.
+        // Fall back to a linear search, in case the application reordered the nodes.
         let index = self.nodes.binary_search_by_key(&node, |known| known.node).ok();
         index.map(|index| &self.nodes[index]).or_else(|| self.nodes.iter().find(|known| known.node == node))
     }
 
-    /// A shard, if there is one.
+    /// Returns the shard with the given id, if it exists.
     #[must_use]
     pub fn shard(&self, shard: ShardId) -> Option<&Shard> {
         self.shards.iter().find(|known| known.shard == shard)
     }
 
-    /// The cluster's value of a setting; `None` if each node goes by its own.
+    /// Returns the cluster-wide value of a setting, or `None` if each node uses its own value.
     #[must_use]
     pub fn setting(&self, name: &str) -> Option<&str> {
         self.settings.iter().find(|setting| setting.name == name)?.value.as_deref()
     }
 
-    /// Whether a node can take a replica of a shard that is to stand on these nodes.
+    /// Returns whether `node` can take a replica of a shard whose other replicas are planned on the nodes in `planned`.
     pub(crate) fn can_place_replica(&self, node: &Node, planned: &[NodeId]) -> bool {
         node.standing.takes_replicas() && !node.is_silent() && !self.shares_host(node, planned)
     }
 
-    /// Whether the members of the cluster can change.
+    /// Returns whether the cluster's level is high enough for membership changes.
     pub(crate) fn supports_membership_changes(&self) -> bool {
         self.level >= MEMBERSHIP_CHANGE_LEVEL
     }
 
+    /// Checks that no outdated node prevents membership changes.
+    ///
     /// # Errors
-    /// `Unsupported` if nodes must be upgraded before the members of the cluster can change.
+    /// Fails with `Unsupported` if nodes must be upgraded before the membership can change.
     pub(crate) fn check_level(&self) -> Result<()> {
         let old: Vec<_> = self.nodes.iter().filter(|node| node.is_too_old == Some(true)).collect();
         if self.supports_membership_changes() || old.is_empty() {
@@ -299,8 +312,10 @@ impl Layout {
         Err(Error::not_applied(ErrorKind::Unsupported, message))
     }
 
+    /// Returns the cluster member with the given id.
+    ///
     /// # Errors
-    /// `Invalid` if the node is no member.
+    /// Fails with `Invalid` if the node is not a member.
     pub(crate) fn member(&self, node: NodeId) -> Result<&Node> {
         self.node(node).ok_or_else(|| {
             let nodes: Vec<_> = self.nodes.iter().map(|node| node.node).collect();
@@ -309,10 +324,11 @@ impl Layout {
         })
     }
 
-    /// Those of these nodes that were not removed already, and the further members of their hosts, each once.
+    /// Expands `nodes` to the members that they refer to, without duplicates. The first member of a host expands to all
+    /// of that host's members, and nodes that were already removed are skipped.
     ///
     /// # Errors
-    /// `Invalid` if a node never was a member, or none is named.
+    /// Fails with `Invalid` if `nodes` is empty or contains a node that was never a member.
     pub(crate) fn members(&self, nodes: &[NodeId]) -> Result<Vec<NodeId>> {
         if nodes.is_empty() {
             return Err(invalid("no node is named".to_owned()));
@@ -322,8 +338,10 @@ impl Layout {
         Ok(Vec::from_iter(left.into_iter().flat_map(|node| self.members_of(node)).collect::<BTreeSet<_>>()))
     }
 
+    /// Returns the shard with the given id.
+    ///
     /// # Errors
-    /// `Invalid` if there is no such shard.
+    /// Fails with `Invalid` if the shard doesn't exist.
     pub(crate) fn known_shard(&self, shard: ShardId) -> Result<&Shard> {
         self.shard(shard).ok_or_else(|| {
             let last = self.shards.last().map_or(0, |shard| shard.shard.0);

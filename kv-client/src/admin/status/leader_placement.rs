@@ -1,11 +1,12 @@
-//! Tells whether a cluster has yet to raise its level, and to place its preferred leaders.
+//! Determines whether a cluster is still about to raise its feature level or reassign its preferred leaders.
 
 use kv_core::{cluster_settings::Setting, level::Level};
 
 use super::layout::{Layout, Node};
 
 impl Layout {
-    /// Whether all nodes run this client's version, and nothing keeps the cluster from rising to its level.
+    /// Returns whether the cluster is about to rise to the newest feature level: all nodes run this client's version,
+    /// and nothing blocks the upgrade.
     #[must_use]
     pub fn is_level_rising(&self) -> bool {
         let is_upgraded =
@@ -17,8 +18,9 @@ impl Layout {
             && self.nodes.iter().all(is_upgraded)
     }
 
-    /// Whether the planner may still change preferred leaders, or will once the cluster has reached the level for that.
-    /// False if a hold, an older node, a silent node or a broken link keeps the level down.
+    /// Returns whether the cluster's planner may still reassign preferred leaders, either now or once the cluster
+    /// reaches the required feature level. Returns false if an upgrade hold, an outdated or unresponsive node, or a
+    /// broken link keeps the cluster below that level.
     #[must_use]
     pub fn is_placing_leaders(&self) -> bool {
         if self.level < Level::LEADER_PLACEMENT.0 {
@@ -27,13 +29,13 @@ impl Layout {
 
         match &self.outlook {
             Some(outlook) => outlook.is_reordering,
-            // The meta shard's leader was asked just before the level rose, or before it began to lead.
+            // The meta shard's leader was queried just before the level rose, or before it became leader.
             None => self.can_all_nodes_place_leaders(),
         }
     }
 
-    /// Whether all nodes answer, and run a build that places leaders. A node does not tell the level of its build, but
-    /// only such a build tells the setting `leaders`.
+    /// Returns whether all nodes responded and run a build that supports leader placement. Nodes don't report which
+    /// level their build supports, but only such builds report the `leaders` setting.
     fn can_all_nodes_place_leaders(&self) -> bool {
         let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
         setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len())
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
     use crate::admin::status::report::{NodeQueryResult, NodeResponse};
 
-    /// The status of a node of this build that knows node 1 as the leader of the meta shard.
+    /// Returns the status response of a node that runs this build and reports node 1 as the meta shard's leader.
     fn status() -> v1::StatusResponse {
         let leaders = v1::SettingStatus { name: "leaders".to_owned(), value: "spread".to_owned(), is_set: false };
         let meta = v1::ShardStatus { term: 1, leader: 1, ..Default::default() };
@@ -61,7 +63,8 @@ mod tests {
         v1::StatusResponse { version, settings: vec![leaders], shards: vec![meta], ..Default::default() }
     }
 
-    /// The layout of two nodes at a level. Node 1 gives this answer, or none.
+    /// Builds the layout of a two-node cluster at the given level. `first` is node 1's status response, or `None` if it
+    /// is unresponsive.
     fn layout(level: Level, first: Option<v1::StatusResponse>) -> Layout {
         let mut map = ShardMap::default();
         map.members.level = level;

@@ -1,4 +1,4 @@
-//! The state of a cluster, put together from the answers of its nodes.
+//! Assembles the state of a cluster from the status responses of its nodes.
 
 mod assemble;
 pub(super) mod broken_links;
@@ -39,22 +39,22 @@ use crate::{
     net::{cluster::Cluster, dial::dialer::Dialer, topology::refresh::describe, transport::NotConnected},
 };
 
-/// The state of a cluster with further details; made by [`Client::detailed_status`](crate::Client::detailed_status).
+/// The detailed state of a cluster, returned by [`Client::detailed_status`](crate::Client::detailed_status).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterDetail {
-    /// Nodes and shards.
+    /// The basic status of the cluster's nodes and shards.
     pub status: ClusterStatus,
-    /// Further details of the nodes that answered.
+    /// Additional details for each node that responded.
     pub nodes: BTreeMap<NodeId, NodeDetail>,
-    /// Standings of nodes, and changes of replicas that are under way.
+    /// The membership state of each node, and any in-progress replica changes.
     pub layout: Layout,
 }
 
 impl ClusterDetail {
-    /// Whether the cluster is whole ([`ClusterStatus::is_whole`]) and every node has applied all committed entries. A
-    /// node that does not report this only has to be ready. Nodes that the cluster can spare ([`Layout::can_spare`]) may
-    /// be off.
+    /// Returns whether the cluster is fully available (see [`ClusterStatus::is_whole`]) and every node has applied all
+    /// committed entries. A node that doesn't report whether it has caught up only has to be ready. Nodes that the
+    /// cluster doesn't need (see [`Layout::can_spare`]) may be down.
     #[must_use]
     pub fn is_caught_up(&self) -> bool {
         let has_caught_up = |node: &NodeStatus| {
@@ -65,8 +65,8 @@ impl ClusterDetail {
             && self.status.shards.iter().all(|shard| shard.leader.is_some())
     }
 
-    /// The shards that would have no majority that has caught up if the host of this node stopped now. A shard whose replicas are being
-    /// moved needs one among the planned replicas too.
+    /// Returns the shards that would not have a quorum of caught-up replicas if the host of `node` stopped now. A shard
+    /// whose replicas are being moved also needs a quorum among its planned replicas.
     #[must_use]
     pub fn shards_that_need(&self, node: NodeId) -> Vec<ShardId> {
         let stops = |other: NodeId| self.layout.host_of(other) == self.layout.host_of(node);
@@ -81,7 +81,7 @@ impl ClusterDetail {
                 |own: &ReplicaReport| own.verified && own.trouble.is_empty() && (follows || own.role == Role::Leader);
             stays(replica.node) && replica.report.as_ref().is_some_and(serves)
         };
-        // A node that lacks files could not start again, so all its replicas would be lost.
+        // A node with missing data files can't restart, so all its replicas would be lost.
         let is_lost = |other: NodeId| stops(other) && self.layout.node(other).is_some_and(|other| other.lacks_files);
         let needs_it = |shard: &&ShardStatus| {
             let sound: Vec<_> = shard.replicas.iter().filter(is_sound).map(|replica| replica.node).collect();
@@ -98,18 +98,21 @@ impl ClusterDetail {
     }
 }
 
-/// Most maps that are followed, each newer than the last, before the answers must do as they are.
+/// Maximum number of successively newer shard maps to follow in one status query, before using the responses collected
+/// so far.
 const MAPS_MAX: usize = 4;
 
-/// Asks every node of the map at once. If one of them has a newer map, the nodes that are new in it are asked too.
+/// Queries every node in the shard map concurrently and returns the cluster's state. If a node returns a newer map, the
+/// nodes added in that map are queried too.
 ///
 /// # Errors
-/// `Denied` if a node denies the status, and none gives it.
+/// Fails with `Denied` if a node denies the request and no node returns its status.
 pub(crate) async fn fetch_cluster_detail(cluster: &Cluster) -> Result<ClusterDetail, Error> {
     query_all_nodes(cluster).await.map(|(map, responses)| detail(cluster.routing.cluster(), &map, &responses))
 }
 
-/// The newest map and the answers for [`fetch_cluster_detail`].
+/// Queries all nodes as described for [`fetch_cluster_detail`], and returns the newest shard map along with each node's
+/// response.
 pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, NodeQueryResult>), Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();
@@ -126,7 +129,7 @@ pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTre
         map = map_from_wire(newer);
     }
 
-    // Only now, since the newer map may have come from such a node.
+    // Discard responses from the wrong node only now, because such a node may have supplied the newer map.
     for node in &map.nodes {
         if let Some(responses) = responses.get_mut(&node.node)
             && responses.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
@@ -143,14 +146,15 @@ pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTre
     }
 }
 
-/// Whether a status is that of this member. An empty node that replaces the member answers at the same address, at first even
-/// under the same id.
+/// Returns whether a status response came from the given member. An empty node that replaces the member responds at the
+/// same address, initially even with the same node id.
 fn is_from(member: &NodeDescription, status: &v1::StatusResponse) -> bool {
     let are_known = member.incarnation.0 != 0 && !status.incarnation.is_empty();
     status.node == member.node.0 && (!are_known || status.incarnation == member.incarnation.0.to_be_bytes()[..])
 }
 
-/// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
+/// Queries the nodes in `map` that were not queried yet, or that failed to respond at an address that has since
+/// changed. Adds the results to `responses`.
 async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap<NodeId, NodeQueryResult>) {
     let addresses = map.nodes.iter().map(|node| (node.node, cluster.routing.address(node.node).unwrap_or_default()));
     let is_known = |node: &NodeId, address: &str| {
@@ -161,7 +165,8 @@ async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = query_node(&address, &cluster.dialer).await;
         let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
-        // It may have moved. Only operations on keys would find that out, and a monitor sends none.
+        // The node may have moved, so try its advertised address. Otherwise only key operations would detect the move,
+        // and a monitoring client sends none.
         if !answer.as_ref().is_ok_and(|answer| answer.status.node == node.0)
             && let Some(announced) = map.node(node).map(|node| node.client_address.clone()).filter(|it| *it != address)
             && let Ok(there) = query_node(&announced, &cluster.dialer).await
@@ -178,7 +183,7 @@ async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap
     responses.extend(answers);
 }
 
-/// The state of the cluster by this map and these answers.
+/// Builds the detailed cluster state from a shard map and the nodes' status responses.
 pub(super) fn detail(
     cluster: ClusterId,
     map: &ShardMap,
@@ -268,7 +273,7 @@ async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotC
         )
         .await;
         let status = status.map_err(|status| describe(&status))?.into_inner();
-        // A node that is not founded yet has a status, and no map.
+        // A node that is not bootstrapped yet returns a status, but no shard map.
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
         Ok(NodeResponse { status, map, request_span: began..SystemTime::now() })
     };

@@ -1,4 +1,4 @@
-//! The changes that a cluster is about to make by itself, and the things that they wait for.
+//! The changes that a cluster is about to make automatically, and what they are waiting for.
 
 use std::collections::BTreeMap;
 
@@ -8,39 +8,39 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-/// The changes that a cluster is about to make by itself, as the leader of its meta shard sees them.
+/// The changes that a cluster is about to make automatically, as reported by the meta shard's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outlook {
-    /// The nodes that are not heard, with their silent minutes within the last hour.
+    /// The unresponsive nodes, each with the number of minutes it was unresponsive during the last hour.
     pub silent: BTreeMap<NodeId, u32>,
-    /// The silent minutes at which a node is replaced.
+    /// Number of unresponsive minutes within an hour after which a node is replaced.
     pub repair_minutes: u32,
-    /// The reason why none of them is replaced for now.
+    /// The reason unresponsive nodes are currently not being replaced, if any.
     pub hold: Option<RepairHold>,
-    /// The size beyond which a shard is split; `None` if none is.
+    /// The size in bytes above which a shard is split, or `None` if shards are not split by size.
     pub split_bytes: Option<u64>,
-    /// The shards that are larger.
+    /// The shards that are larger than `split_bytes`.
     pub oversized: Vec<ShardId>,
-    /// Shards are split until there are so many.
+    /// Minimum number of shards. The cluster splits shards until it has this many.
     pub shards_min: u64,
-    /// Whether the leaders are gathered on few nodes, not spread over all.
+    /// Whether shard leaders are concentrated on a few nodes instead of being spread over all nodes.
     pub gathers_leaders: bool,
-    /// Whether preferred leaders may still change.
+    /// Whether the cluster may still reassign preferred leaders.
     pub is_reordering: bool,
 }
 
-/// The reason why a cluster replaces no silent node for now.
+/// The reason a cluster is currently not replacing unresponsive nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RepairHold {
-    /// Another node is being replaced.
+    /// Another node is already being replaced.
     Replacing,
-    /// All nodes of a zone are silent.
+    /// All nodes in a zone are unresponsive.
     ZoneSilent,
-    /// More than a fifth of the nodes are silent, and more than one.
+    /// Multiple nodes are unresponsive, and they make up more than a fifth of the cluster.
     ManySilent,
-    /// The setting `repair-paused` is on.
+    /// The `repair-paused` setting is enabled.
     Paused,
 }
 
@@ -64,7 +64,8 @@ impl Outlook {
         }
     }
 
-    /// A sentence about a node that has been silent.
+    /// Describes how long a node has been unresponsive and whether it will be replaced. Returns `None` if the node is
+    /// not listed as unresponsive.
     pub(super) fn describe_unresponsive(&self, node: NodeId, takes_replicas: bool) -> Option<String> {
         let minutes = self.silent.get(&node)?;
         let fate = match self.hold {

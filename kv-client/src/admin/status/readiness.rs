@@ -1,5 +1,5 @@
-//! Questions about a layout that decide whether an operator may go on: which nodes the cluster can do without, whether its
-//! shards lie well in the zones, and which have been split.
+//! Layout queries that help an operator decide whether it is safe to proceed: which nodes the cluster can do without,
+//! whether its shards are well spread across zones, and which shards have been split.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use kv_core::{
 use super::layout::{Layout, Node, Shard};
 
 impl Layout {
-    /// Whether a node may be off while another one is restarted: it is drained, dead or leaving, and each shard of which it
-    /// still has a replica keeps its majority without both.
+    /// Returns whether `node` can stay down while another node is restarted. That requires the node to be draining,
+    /// dead or leaving, and every shard that still has a replica on it to keep its quorum without both nodes.
     #[must_use]
     pub fn can_spare(&self, node: NodeId) -> bool {
         let is_ready = |other: &NodeId| *other != node && self.node(*other).is_some_and(Node::can_commit);
@@ -24,15 +24,16 @@ impl Layout {
             && self.shards.iter().map(Shard::nodes).all(bears_it)
     }
 
-    /// The most of these nodes that stand in one zone. A shard survives the loss of any zone if that is less than half of
-    /// its nodes.
+    /// Returns the largest number of the given nodes that are in the same zone. A shard survives the loss of any one
+    /// zone if this is less than half of its nodes.
     #[must_use]
     pub fn crowding(&self, nodes: &[NodeId]) -> usize {
         Zones::new(nodes.iter().filter_map(|node| Some((*node, self.node(*node)?.zone.as_str())))).crowding(nodes)
     }
 
-    /// The shards that have half of their replicas or more in one zone, ascending. Nodes that all name one zone are not meant to
-    /// survive it, and have none.
+    /// Returns the shards that have multiple replicas in one zone, amounting to at least half of their replicas, sorted
+    /// by id. The result is empty if all nodes are in the same zone, because such a cluster is not meant to survive a
+    /// zone failure.
     #[must_use]
     pub fn crowded_shards(&self) -> Vec<ShardId> {
         let zones = self.zones();
@@ -45,19 +46,22 @@ impl Layout {
         self.shards.iter().filter(is_crowded).map(|shard| shard.shard).collect()
     }
 
-    /// Whether a shard has a leader that works. Its followers' word counts, unless other leaders miss that node.
+    /// Returns whether a shard has a working leader. If the leader didn't respond to this client, its followers'
+    /// reports are trusted, unless the leaders of other shards have lost contact with that node.
     #[must_use]
     pub fn is_served(&self, shard: &Shard) -> bool {
         let leader = shard.leader.and_then(|leader| self.node(leader));
         !shard.is_stopped && leader.is_some_and(|leader| leader.report.is_ok() || leader.is_heard != Some(false))
     }
 
-    /// The newest shard that was split off a shard; `None` if there is none, or no node can tell.
+    /// Returns the shard that was most recently split off from `shard`, or `None` if there is none or the nodes didn't
+    /// report enough to determine it.
     #[must_use]
     pub fn split_off(&self, shard: ShardId) -> Option<ShardId> {
         let next = self.shard(shard)?.arc.as_ref()?.end().checked_add(1)?;
         let above = self.shards.iter().find(|other| other.arc.as_ref().is_some_and(|arc| *arc.start() == next))?;
-        // Ids rise, so the shard above is younger only if it has come out of this one, or both are from the founding.
+        // Shard ids only increase, so the next shard on the ring can only have a higher id if it was split off from
+        // this one, or if both were created at bootstrap.
         (above.shard > shard && above.shard.0 > u64::from(self.founded_shards?)).then_some(above.shard)
     }
 
@@ -65,7 +69,8 @@ impl Layout {
         Zones::new(self.nodes.iter().map(|node| (node.node, node.zone.as_str())))
     }
 
-    /// Whether the cluster will move a replica of the shard to another zone, once it may act by itself.
+    /// Returns whether the cluster will move one of the shard's replicas to another zone, once automatic changes are
+    /// allowed.
     pub(crate) fn is_spread_due(&self, shard: &Shard) -> bool {
         let voters = shard.nodes();
         if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
