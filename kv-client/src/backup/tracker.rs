@@ -1,4 +1,4 @@
-//! Follows the work on a store from another task, and interrupts it.
+//! Lets another task monitor and interrupt the operations on a backup store.
 
 use std::{
     collections::BTreeSet,
@@ -10,10 +10,10 @@ use tokio::sync::watch;
 
 use super::error::{Error, Result};
 
-/// So many warnings wait to be taken. Further ones are only logged.
+/// Maximum number of buffered warnings that the caller has not yet taken. Any more are only logged.
 const WARNINGS_MAX: usize = 1_024;
 
-/// Follows and interrupts the calls on one [`Store`](super::Store). Its clones are the same tracker.
+/// A handle for monitoring and interrupting the operations on a [`Store`](super::Store). Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Tracker {
     progress: Arc<Mutex<Progress>>,
@@ -24,37 +24,40 @@ pub struct Tracker {
 #[derive(Debug, Default)]
 struct Warnings {
     untaken: Vec<String>,
-    /// Those of the present step of a call, which may meet the same thing in each of its files.
+    /// Warnings already issued in the operation's current phase. Used to suppress duplicates, since the same problem
+    /// can occur for every file.
     given: BTreeSet<String>,
 }
 
-/// How far a call is.
+/// The progress of an operation on a backup store.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Progress {
-    /// A word for people, such as "copying".
+    /// A human-readable name for the current phase, such as "copying".
     pub doing: &'static str,
-    /// Bytes of files that are done.
+    /// Number of bytes processed so far in the current phase.
     pub done_bytes: u64,
-    /// Bytes of all files.
+    /// Total number of bytes to process in the current phase.
     pub total_bytes: u64,
 }
 
 impl Tracker {
-    /// The progress now.
+    /// Returns the progress of the current operation.
     #[must_use]
     pub fn progress(&self) -> Progress {
         *lock(&self.progress)
     }
 
-    /// The warnings since the last call, as sentences for an operator. They are also logged with `tracing`.
+    /// Returns and clears the warnings issued since the previous call. Each is a human-readable message for an
+    /// operator, and is also logged with `tracing`.
     #[must_use]
     pub fn take_warnings(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.warnings).untaken)
     }
 
-    /// Ends the running call and all later ones. A backup frees the store first; one that is only dropped keeps other
-    /// backups out for a minute.
+    /// Interrupts the store's running operation, and makes all later operations fail too. An interrupted backup
+    /// releases the store's lock before it returns. If a backup's future is dropped instead, the lock blocks other
+    /// backups for a minute.
     pub fn interrupt(&self) {
         self.is_interrupted.send_replace(true);
     }
@@ -84,7 +87,7 @@ impl Tracker {
         lock(&self.progress).done_bytes += bytes as u64;
     }
 
-    /// Does the work, or drops it at an interruption.
+    /// Runs `work` to completion. If the tracker is interrupted first, drops `work` and returns `Error::Interrupted`.
     pub(super) async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_interrupted = self.is_interrupted.subscribe();
         tokio::select! {

@@ -1,4 +1,5 @@
-//! Proves a backup whole, or finds out which of its shards are. Nothing is read from a shard that was not proven first.
+//! Verifies that a backup is intact, or determines which of its shards are. A shard is always verified before any keys
+//! are read from it.
 
 use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
@@ -21,18 +22,19 @@ use super::{
     },
 };
 
-/// A sentence names so many keys.
+/// Maximum number of example keys listed in a message.
 const EXAMPLES_MAX: usize = 10;
 
-/// A backup whose hashes and digests are proven. After [`Store::salvage`], the part of one.
+/// A backup whose file hashes and shard digests have been verified. If it was returned by [`Store::salvage`], it covers
+/// only the intact shards.
 #[derive(Clone)]
 pub struct Verified {
     pub(super) store: Store,
     pub(super) backup: Backup,
     pub(super) reader: Arc<BackupReader>,
-    /// The places in the manifest of the shards that are left out.
+    /// Manifest indexes of the shards that are skipped because they are corrupt.
     pub(super) corrupt_shards: BTreeSet<usize>,
-    /// The topics and blobs that those shards leave whole, once they are known.
+    /// The topics and blobs that are still complete without the corrupt shards. `None` until they have been determined.
     pub(super) whole_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
 }
@@ -43,25 +45,28 @@ impl fmt::Debug for Verified {
     }
 }
 
-/// The place of each damaged shard in the manifest, with a line for each of its damaged files.
+/// The corrupt shards of a backup: each shard's index in the manifest, and a message with one line per corrupt file.
 type CorruptShards = Vec<(usize, String)>;
 
 impl Store {
-    /// Reads all of a backup, and proves the SHA-256 of each file and the digest of each shard. It notes damage in the
-    /// store, so that the next backup sends those files again.
+    /// Reads the entire backup, and verifies each file's SHA-256 and each shard's digest. Any corruption is recorded in
+    /// the store, so that the next backup uploads the affected files again.
     ///
     /// # Errors
-    /// `Damaged` names all damaged files. `Invalid` if the backup is encrypted and no identity fits.
+    /// Returns `Damaged` with a list of all corrupt files, or `Invalid` if the backup is encrypted and no configured
+    /// identity can decrypt it.
     pub async fn verify(&self, backup: &Backup) -> Result<Verified> {
         let (reader, damage) = self.verify_shards(backup).await?;
         check_no_corruption(backup, &damage)?;
         Ok(Verified::new(self, backup, reader, &damage))
     }
 
-    /// The same, but it leaves the damaged shards out. [`Verified::left_out`] says which.
+    /// Verifies a backup like [`Self::verify`], but skips corrupt shards instead of failing. [`Verified::left_out`]
+    /// describes what was skipped.
     ///
     /// # Errors
-    /// `Damaged` if no shard with keys is whole. `Invalid` if the backup is encrypted and no identity fits.
+    /// Returns `Damaged` if the backup is corrupt and none of its intact shards has any keys, or `Invalid` if the
+    /// backup is encrypted and no configured identity can decrypt it.
     pub async fn salvage(&self, backup: &Backup) -> Result<Verified> {
         let (reader, damage) = self.verify_shards(backup).await?;
         if reader.keys == 0 {
@@ -70,10 +75,11 @@ impl Store {
         Ok(Verified::new(self, backup, reader, &damage))
     }
 
-    /// Proves only the SHA-256 of each file, which needs no identity.
+    /// Verifies only the SHA-256 of each file in the backup. This needs no decryption key, even for an encrypted
+    /// backup.
     ///
     /// # Errors
-    /// `Damaged` names all damaged files.
+    /// Returns `Damaged` with a list of all corrupt files.
     pub async fn verify_hashes(&self, backup: &Backup) -> Result<()> {
         let damage = self.run_verification(backup, |download, _| download.check_hashes(), drop).await?;
         check_no_corruption(backup, &damage)
@@ -91,7 +97,8 @@ impl Store {
         Ok((all, damage))
     }
 
-    /// Runs a proof on several shards at once, and gives the results of the whole ones to `take`.
+    /// Runs the check `prove` on all shards of a backup, several at a time. Passes the result for each intact shard to
+    /// `take`, and returns the corrupt shards.
     async fn run_verification<T: Send + 'static>(
         &self,
         backup: &Backup,
@@ -115,7 +122,8 @@ impl Store {
         Ok(damage)
     }
 
-    /// Works on the files of one shard, on another thread. That ends soon after this future is dropped.
+    /// Runs `work` on a blocking thread, with access to the files of the shard at manifest index `at`. If this future
+    /// is dropped, the work stops soon afterwards.
     pub(super) async fn download<T: Send + 'static>(
         &self,
         backup: &Backup,
@@ -179,29 +187,31 @@ impl Verified {
         }
     }
 
-    /// The number of its keys, without those that transactions were just creating or deleting.
+    /// Returns the number of keys in the backup, not counting keys that in-flight transactions were creating or
+    /// deleting.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.reader.keys
     }
 
-    /// A sentence for each part of the backup that is damaged. Only [`Store::salvage`] leaves any out.
+    /// Returns a human-readable message for each part of the backup that was skipped due to corruption. Always empty
+    /// unless the backup was opened with [`Store::salvage`].
     #[must_use]
     pub fn left_out(&self) -> &[String] {
         &self.left_out
     }
 
-    /// The names of its users, each with its rights in words.
+    /// Returns the users in the backup, each as a name and a human-readable description of the user's permissions.
     #[must_use]
     pub fn users(&self) -> Vec<(String, String)> {
         self.reader.users.iter().map(|user| (user.name.clone(), user.rights.to_string())).collect()
     }
 
-    /// Adds the backup's users that the cluster lacks, with their tokens of that time, also those that were revoked
-    /// since. Returns their names. It does not switch authentication on.
+    /// Adds the backup's users that are missing from the cluster, and returns their names. The users get the tokens
+    /// they had at backup time, even if those were revoked since. Does not enable authentication.
     ///
     /// # Errors
-    /// If the cluster does not require TLS, or the client's user is no administrator.
+    /// Fails if the cluster does not require TLS, or if the client's user is not an administrator.
     pub async fn restore_users(&self, client: &Client) -> Result<Vec<String>> {
         let present = client.admin().users().await?.users;
         let mut added = Vec::new();
@@ -215,7 +225,8 @@ impl Verified {
     }
 }
 
-/// Says what is lost with a shard: its keys, and the outcome of the transactions that it has decided.
+/// Describes what is lost with a corrupt shard: its keys, and the outcome of the transactions for which it was the
+/// primary shard.
 fn losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
     let causes = lines.replace('\n', "; ");
     let Some([first, last]) = shard.arc else { return vec![format!("the users are left out: {causes}")] };

@@ -1,4 +1,4 @@
-//! The undo of one key.
+//! Checks and reverts the change to a single key.
 
 use bytes::Bytes;
 use kv_client::{Client, Consistency, ErrorKind, Revision, import::is_part};
@@ -6,49 +6,50 @@ use kv_core::backup::Difference;
 
 use crate::backup::{error::Result, live_restore::Selection};
 
-/// The way in which a key has changed between two backups.
+/// How a key changed between two backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// Only the earlier backup has it.
+    /// The key exists only in the earlier backup.
     Deleted,
-    /// Its value or its time to live changed.
+    /// The key's value or time to live differs between the two backups.
     Overwritten,
-    /// Only the later backup has it.
+    /// The key exists only in the later backup.
     Created,
 }
 
-/// The decision of an undo about one key.
+/// What an undo does with a key that changed between two backups: revert it, or skip it for the given reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// It gets its earlier state.
+    /// The key is reverted to its state in the earlier backup.
     Undo,
-    /// It has its earlier state already.
+    /// The key already matches the earlier backup, so no write is needed.
     AlreadyUndone,
-    /// It stays, since it has changed again after the later backup.
+    /// The key is skipped because it was modified again after the later backup.
     Changed,
-    /// It stays, since it had a time to live, or was created with one. Otherwise released locks would return.
+    /// The key is skipped because it had a time to live in the earlier backup, or was created with one. Reverting such
+    /// keys would bring back locks that were released.
     Expiring,
-    /// It stays, since it is a part of a topic or a blob, which must change as a whole.
+    /// The key is skipped because it belongs to a topic or a blob, whose keys must all change together.
     Part,
-    /// It stays, since it is a ticket, which may have been revoked.
+    /// The key is skipped because it stores an access ticket, which may have been revoked.
     Ticket,
 }
 
-/// A key that differs between the backups.
+/// A key that differs between two backups, with the information needed to revert it.
 #[derive(Clone)]
 pub(super) struct Change {
     pub(super) key: Bytes,
     pub(super) kind: ChangeKind,
     left_out: Option<Verdict>,
     earlier_value: Option<Bytes>,
-    /// Its revision in the later backup, and whether it had a time to live there.
+    /// The key's revision in the later backup, and whether it had a time to live there. `None` if the key was deleted.
     later: Option<(Revision, bool)>,
 }
 
 impl Change {
     pub(super) fn new(Difference { key, earlier, later }: Difference, selection: &Selection) -> Self {
-        // Copies, since each small entry could keep a whole buffer of the reader alive.
+        // Copy the bytes, since a small slice could otherwise keep one of the reader's buffers alive in full.
         let key = Bytes::copy_from_slice(key.as_bytes());
         let kind = match (&earlier, &later) {
             (None, _) => ChangeKind::Created,
@@ -72,12 +73,12 @@ impl Change {
         Self { key, kind, left_out, earlier_value, later }
     }
 
-    /// The memory that it takes.
+    /// Returns the memory used by this change, in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Self>() + self.key.len() + self.earlier_value.as_ref().map_or(0, Bytes::len)
     }
 
-    /// Compares it with the key in the cluster.
+    /// Reads the key's current state from the cluster and decides whether to revert or skip it. Writes nothing.
     pub(super) async fn check(&self, client: &Client) -> Result<Verdict> {
         if let Some(verdict) = self.left_out {
             return Ok(verdict);
@@ -94,9 +95,10 @@ impl Change {
         })
     }
 
-    /// Gives the key its earlier state, if it is still as the later backup has it.
+    /// Reverts the key to its state in the earlier backup, provided that it still matches the later backup.
     pub(super) async fn undo(&self, client: &Client) -> Result<Verdict> {
-        // The condition alone would miss a time to live that was set since the preview, which draws no revision.
+        // Check again first. Setting a time to live does not bump the revision, so the conditional write alone would
+        // miss one that was set since the preview.
         let verdict = self.check(client).await?;
         if verdict != Verdict::Undo {
             return Ok(verdict);
@@ -109,7 +111,8 @@ impl Change {
         };
         match written {
             Ok(_) => Ok(Verdict::Undo),
-            // The other writer may be a second undo, or a write that a killed one had already sent.
+            // The conflicting write may have come from a concurrent undo, or have been in flight when an earlier undo
+            // was killed.
             Err(error) if error.kind() == ErrorKind::Conflict => match self.check(client).await? {
                 Verdict::AlreadyUndone => Ok(Verdict::AlreadyUndone),
                 _ => Ok(Verdict::Changed),

@@ -1,4 +1,4 @@
-//! Reads the shards of two backups side by side.
+//! Compares two backups by reading their shards side by side.
 
 use std::sync::Arc;
 
@@ -14,10 +14,12 @@ use crate::backup::{
     store::{Store, download::Download, manifest::Shard, window::Window},
 };
 
-/// The reader of a shard waits while so many changes are not taken yet. Each may have 1 MiB.
+/// Maximum number of changes queued between a shard's reader thread and its consumer. The reader blocks when the queue
+/// is full. Each change can be up to 1 MiB.
 const QUEUED_MAX: usize = 4;
 
-/// The places in the two manifests of an earlier shard, and of a later one within its arc.
+/// Two shards to compare, as indexes into the earlier and the later backup's manifest. The later shard's hash range
+/// lies within the earlier shard's.
 pub(super) type Pair = (usize, usize);
 
 #[derive(Clone)]
@@ -37,7 +39,8 @@ impl Comparison {
         self.shards(pair).into_iter().map(Shard::stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Proves a pair on another thread, while `work` takes all its changes. Also returns the locks that it has met.
+    /// Verifies and compares a pair of shards on a blocking thread, and streams the changes to `work`, which must
+    /// consume them all. Returns the transaction locks found in the shards, along with the result of `work`.
     pub(super) async fn read<T, F: Future<Output = Result<T>>>(
         &self,
         pair: Pair,
@@ -56,11 +59,12 @@ impl Comparison {
         let earlier = Download::new(&self.store, earlier_shard, &is_wanted)?.with_half_the_memory();
         let later = Download::new(&self.store, later_shard, &is_wanted)?.with_half_the_memory();
         let mut give = |difference| {
-            // If nobody listens any more, the downloads end with their next range.
+            // If the receiver was dropped, the downloads stop at their next range request.
             let _unheard = sender.blocking_send(Change::new(difference, &self.selection));
         };
 
-        // The results go around the downloads, which would each mark their own files for damage in the other's.
+        // Pass the results out through variables instead of returning them through the downloads. Otherwise corruption
+        // in one backup would make the other download mark its own files as corrupt.
         let mut later_read = Ok(());
         let mut compared = None;
         earlier.read(self.window.earlier.is_encrypted, |earlier_files| {
@@ -78,7 +82,8 @@ impl Comparison {
         compared.expect("a download that succeeds has given its files").map_err(Error::Damaged)
     }
 
-    /// Has a verification say which backup is damaged, was pruned meanwhile, or needs another identity.
+    /// If `result` failed on corrupt or unreadable data, verifies both backups to get an error that says which one is
+    /// corrupt, was pruned in the meantime, or needs a different decryption key. Otherwise returns `result` unchanged.
     pub(super) async fn diagnose_failure<T>(&self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Damaged(_) | Error::Invalid(_))) {
             self.store.verify(&self.window.earlier).await?;

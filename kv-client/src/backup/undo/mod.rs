@@ -1,9 +1,10 @@
-//! Gives the keys that differ between two backups their earlier state, by the conditional writes of an ordinary client.
+//! Reverts the keys that changed between two backups, using conditional writes from an ordinary client.
 //!
-//! One pass proves both backups and finds the [changes](change). They stay in memory as far as they fit. The shards of the
-//! others are read again for the preview, and for the writes.
+//! A first pass verifies both backups and finds the [changes](change), which are kept in memory up to a budget. Shards
+//! whose changes don't fit are read again for the preview, and once more for the writes.
 //!
-//! An undo stores nothing about itself. A second run finds the keys of the first in their earlier state, and skips them.
+//! An undo does not persist its progress. A second run finds that the keys written by the first are already reverted,
+//! and skips them.
 
 mod change;
 mod comparison;
@@ -33,51 +34,53 @@ use super::{
     store::{Store, window::Window},
 };
 
-/// So many bytes of changes stay in memory.
+/// Maximum total size of the changes that an undo keeps in memory, in bytes.
 const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// So many keys of each shard that is worked on are read or written at once. Each may have 1 MiB.
+/// Maximum number of keys per shard that an undo reads or writes concurrently. Each value can be up to 1 MiB.
 const CONCURRENT_KEYS_MAX: usize = 16;
-/// A report names so many keys.
+/// Maximum number of example keys listed in an undo report.
 const EXAMPLES_MAX: usize = 10;
 
-/// The changes between two proven backups; made by [`Store::compare`].
+/// The changes between two verified backups, ready to be previewed or reverted. Created by [`Store::compare`].
 pub struct Undo {
     comparison: Comparison,
-    /// Each with its changes, if they fit into memory.
+    /// The shard pairs to process, each with its changes, or with `None` if the changes did not fit in memory.
     pairs: Vec<(Pair, Option<Vec<Change>>)>,
 }
 
-/// The numbers of keys by [`Verdict`], and by [`ChangeKind`] for the first three verdicts.
+/// Key counts from an undo or its preview, by [`Verdict`] and by [`ChangeKind`]. The counts by kind cover only the
+/// verdicts `Undo`, `AlreadyUndone` and `Changed`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct UndoReport {
-    /// Deleted in the window.
+    /// Number of keys that were deleted between the two backups.
     pub deleted: u64,
-    /// Overwritten in the window.
+    /// Number of keys that were overwritten between the two backups.
     pub overwritten: u64,
-    /// Created in the window.
+    /// Number of keys that were created between the two backups.
     pub created: u64,
-    /// Written by this run; in a preview, to be written.
+    /// Number of keys that this run reverted or, in a preview, would revert.
     pub undone: u64,
-    /// In their earlier state already.
+    /// Number of keys that already matched the earlier backup.
     pub already_undone: u64,
-    /// Changed again since the later backup.
+    /// Number of keys skipped because they were modified again after the later backup.
     pub changed: u64,
-    /// The first ten of those.
+    /// Up to ten of the keys that were modified again after the later backup: the first ten in byte order.
     pub changed_examples: Vec<Bytes>,
-    /// Left out for their time to live.
+    /// Number of keys skipped because they had a time to live.
     pub expiring: u64,
-    /// Left out as parts of topics and blobs.
+    /// Number of keys skipped because they belong to topics or blobs.
     pub parts: u64,
-    /// Left out as tickets.
+    /// Number of keys skipped because they store access tickets.
     pub tickets: u64,
 }
 
 impl Store {
-    /// Proves both backups, and finds the keys with a prefix that differ. [Pin](Self::pin) both first, if backups may run.
+    /// Verifies the two backups of `window`, and finds the keys under `prefix` that differ between them. If other
+    /// backups may run concurrently, [pin](Self::pin) both first.
     ///
     /// # Errors
-    /// As [`Self::verify`].
+    /// Fails for the same reasons as [`Self::verify`].
     pub async fn compare(&self, window: &Window, prefix: &[u8]) -> Result<Undo> {
         let without_locks = || BackupDiff::new(Bytes::copy_from_slice(prefix)).with_deadlines();
         let mut comparison = Comparison {
@@ -91,7 +94,8 @@ impl Store {
         let mut diff = without_locks();
         let mut pairs = find_changes(&comparison, window.pairs()?, &budget_bytes, |met| diff.absorb(met)).await?;
 
-        // Only now is it known which locks are committed. Their shards were compared without those writes.
+        // Which locks belong to committed transactions is known only after all shards are read. Shards with such locks
+        // were compared without those writes, so compare them again.
         let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_read());
         let mut outdated = Vec::new();
         for (pair, kept) in pairs.extract_if(.., |(pair, kept)| kept.is_some() && is_outdated(*pair)) {
@@ -104,7 +108,8 @@ impl Store {
     }
 }
 
-/// Reads several pairs at once, and keeps their changes as far as there is room.
+/// Compares several shard pairs concurrently, and keeps each pair's changes if they fit in the memory budget. The
+/// transaction locks found in each pair are passed to `take_locks`.
 async fn find_changes(
     comparison: &Comparison,
     pairs: Vec<Pair>,
@@ -125,15 +130,16 @@ async fn find_changes(
     comparison.diagnose_failure(store.tracker.run(found.try_collect()).await).await
 }
 
-/// Takes all changes, and returns them if they fit.
+/// Consumes the whole stream of changes, and returns them if they fit in the memory budget. Returns `None` otherwise.
 async fn buffer_changes(mut changes: ReceiverStream<Change>, budget_bytes: &AtomicUsize) -> Option<Vec<Change>> {
     let mut kept = Vec::new();
     while let Some(change) = changes.next().await {
-        // One task polls all callers, so none comes between the load and the store.
+        // All calls of this function are polled by the same task, so nothing can change the budget between the load and
+        // the store.
         let Some(left_bytes) = budget_bytes.load(Ordering::Relaxed).checked_sub(change.bytes()) else {
             budget_bytes.fetch_add(bytes_of(&kept), Ordering::Relaxed);
             drop(kept);
-            // The rest of the shard must still be proven.
+            // Drain the stream, since the rest of the shard must still be verified.
             changes.count().await;
             return None;
         };
@@ -148,16 +154,19 @@ fn bytes_of(changes: &[Change]) -> usize {
 }
 
 impl Undo {
-    /// Returns whether either backup has a key with the prefix. If not, the prefix is probably mistyped.
+    /// Returns whether either backup contains a key with the requested prefix. If neither does, the prefix is probably
+    /// mistyped.
     #[must_use]
     pub fn has_keys(&self) -> bool {
         self.comparison.diff.has_keys()
     }
 
-    /// Finds what [`Self::apply`] would do now, and gives each key to `list`, in no order. Changes nothing.
+    /// Reports what [`Self::apply`] would do now, without writing anything. Calls `list` for each changed key, in no
+    /// particular order.
     ///
     /// # Errors
-    /// If the cluster or the store fails. `Invalid` if the backups are of another cluster.
+    /// Fails if a request to the cluster or the store fails. Returns `Invalid` if the backups come from a different
+    /// cluster.
     pub async fn preview(&self, client: &Client, list: impl Fn(&[u8], ChangeKind, Verdict)) -> Result<UndoReport> {
         let list = &list;
         let check = |change: Change| async move {
@@ -166,10 +175,12 @@ impl Undo {
         self.each_change(client, "checking", check).await
     }
 
-    /// Gives the keys their earlier state, one by one. It skips and counts those that have changed again.
+    /// Reverts the changed keys to their state in the earlier backup, with a separate write for each key. Keys that
+    /// were modified again after the later backup are skipped and counted.
     ///
     /// # Errors
-    /// As [`Self::preview`]. Some keys may be written then, and an undo of the same two backups writes the rest.
+    /// Fails for the same reasons as [`Self::preview`]. Some keys may already be reverted by then; running an undo with
+    /// the same two backups reverts the rest.
     pub async fn apply(&self, client: &Client) -> Result<UndoReport> {
         self.each_change(client, "undoing", |change| async move { change.undo(client).await }).await
     }

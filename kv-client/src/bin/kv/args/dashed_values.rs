@@ -1,14 +1,13 @@
-//! Lets `put` take values that begin with a dash: `kv put balance -5` writes -5.
+//! Lets `put` accept values that start with a dash, so that `kv put balance -5` writes -5.
 //!
-//! clap takes such a word for an option. In the case of `-h` it would print help and exit with 0, and a script would
-//! believe that its value was written. So the arguments of a `put` are reordered before clap sees them: first the
-//! options of `put`, then `--`, then the key and all other words. After the key only the options of `put` count as
-//! options. Before the key nothing changes: `kv put -h` prints help, and a key that begins with a dash must follow
-//! `--`.
+//! clap parses such an argument as an option. For `-h` it would print the help and exit with 0, and a script would
+//! assume that its value was written. So the arguments of `put` are reordered before clap parses them: first the
+//! options of `put`, then `--`, then the key and all remaining arguments. After the key, only options that `put`
+//! defines are treated as options. Before the key, parsing is unchanged: `kv put -h` prints the help, and a key that
+//! starts with a dash must follow `--`.
 //!
-//! The same holds for the number of `incr`, and the message of `publish`.
-//! Other commands on keys only take such a word as the argument of an option,
-//! as in `kv del --prefix -x`, unless it is an option itself.
+//! The increment of `incr` and the message of `publish` are handled the same way. Other key commands accept a leading
+//! dash only in an option's value, as in `kv del --prefix -x`, and only if the value is not itself an option.
 
 use std::ffi::{OsStr, OsString};
 
@@ -16,11 +15,11 @@ use clap::{Arg, ArgAction, Command};
 
 use crate::options::typed;
 
-/// The arguments of the process: reordered if they are those of a command on keys; with ids in one word if they are those of `node`
-/// or `shard`.
+/// Preprocesses the command-line arguments for clap. For commands on keys, reorders them so that values can start with
+/// a dash. For `kv node` and `kv shard`, joins ids such as `node 2` into a single argument.
 pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut kv = kv.clone();
-    // This copies the global options to the subcommands.
+    // Building the command propagates the global options to the subcommands.
     kv.build();
 
     let arguments: Vec<_> = arguments.into_iter().collect();
@@ -43,7 +42,7 @@ pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Ite
         match option(command, &word) {
             Some(false) => options.push(word),
             Some(true) => match words.next() {
-                // Joined to one word, or clap would take the argument for an option.
+                // Pass it as `--option=value`, or clap would parse the value as another option.
                 Some(argument) if is_dashed(&argument) && argument != "--" && option(command, &argument).is_none() => {
                     options.push([word, argument].join(OsStr::new("=")));
                 }
@@ -64,7 +63,7 @@ pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Ite
     options
 }
 
-/// The index of the subcommand: the first word that is neither an option of `kv` nor the argument of one.
+/// Returns the index of the subcommand: the first argument that is neither a top-level option nor an option's value.
 fn subcommand(kv: &Command, arguments: &[OsString]) -> Option<usize> {
     let mut at = 1;
     loop {
@@ -76,7 +75,8 @@ fn subcommand(kv: &Command, arguments: &[OsString]) -> Option<usize> {
     }
 }
 
-/// `None` if the word is not an option of this command; otherwise whether its argument is the next word.
+/// Checks whether `word` is an option of `command`. Returns `None` if it is not, and otherwise whether the next
+/// argument is the option's value.
 fn option(command: &Command, word: &OsStr) -> Option<bool> {
     let word = word.to_str()?;
     let mut options = command.get_arguments().filter(|option| !matches!(option.get_action(), ArgAction::Help));
@@ -90,7 +90,8 @@ fn option(command: &Command, word: &OsStr) -> Option<bool> {
     let option = options.find(|option| option.get_short() == Some(letter))?;
     match letters.as_str() {
         "" => Some(takes_argument(option)),
-        // As in -ojson. If the rest can't be the option's argument, as in -only, the word is not an option.
+        // A short option with its value attached, as in -ojson. If the rest is not a valid value, as in -only, the
+        // argument is not an option.
         rest => {
             let argument = rest.strip_prefix('=').unwrap_or(rest);
             let possible = option.get_possible_values();
@@ -180,7 +181,7 @@ mod tests {
         assert!(matches!(command("incr k -5 --ttl 1m"), Ok(Wanted::Incr(incr)) if incr.by == -5));
         assert!(matches!(command("lock -x --wait 0 -- ls -l --ttl"), Ok(Wanted::Lock(_))));
         assert_eq!(command("scan a -h").unwrap_err(), ErrorKind::DisplayHelp);
-        // The first is `--prefix $UNSET --yes`.
+        // The first case is what `--prefix $UNSET --yes` expands to.
         for wrong in
             ["del --prefix --yes", "del --yes", "del", "del k --prefix p", "del --prefix p --all-keys", "scan -x"]
         {

@@ -1,4 +1,4 @@
-//! The groups and the closing text of the help.
+//! The command groups, option groups and footer of the `--help` output.
 
 use kv_client::console::help::Groups;
 

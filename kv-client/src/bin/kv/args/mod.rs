@@ -1,4 +1,4 @@
-//! The arguments of the command line.
+//! Command-line argument definitions for `kv`.
 
 pub(crate) mod dashed_values;
 mod help;
@@ -41,7 +41,7 @@ use crate::{
     options::Common,
 };
 
-/// The command line.
+/// The parsed command line of `kv`.
 #[derive(Debug, Parser)]
 #[command(name = "kv", version, about = "Use and administer a kv cluster", max_term_width = COLUMNS_MAX)]
 #[command(command_groups = help::COMMANDS, after_help = help::CLOSING)]
@@ -53,7 +53,7 @@ pub(crate) struct Args {
     pub(crate) command: Command,
 }
 
-/// The subcommands.
+/// The top-level subcommands of `kv`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Read a key
@@ -71,42 +71,44 @@ pub(crate) enum Command {
     Del(Del),
     /// List keys and their values in byte order
     ///
-    /// With --reverse, --from is still the lower bound. If the reader closes the pipe, kv exits silently with 1.
+    /// With --reverse, --from is still the lower bound. If the output pipe is closed, kv exits with status 1 and prints
+    /// no error.
     #[command(examples = &["kv scan user/", "kv scan user/ --reverse --limit 10 --keys-only"])]
     Scan(Scan),
     /// Count keys and their bytes, and add up counters
     ///
     /// With -o json, the fields are prefix, keys, key_bytes, value_bytes, counters, sum, min and max. The sum is a
-    /// string if it does not fit into 64 bits. In a pipe, --by prints the number of keys, a tab and the prefix.
+    /// string if it does not fit in 64 bits. When output is piped, --by prints one line per group: the key count, a tab
+    /// and the prefix.
     #[command(examples = &["kv count user/", "kv count shop/ --by /"])]
     Count(Count),
     /// Show, set or remove a key's time to live
     ///
-    /// Raw output is the seconds, rounded up, or `none`.
+    /// Raw output is the remaining time in seconds, rounded up, or `none`.
     #[command(examples = &["kv ttl session/7", "kv ttl session/7 --set 1h"])]
     Ttl(options::Ttl),
-    /// Add to a counter
+    /// Increment or decrement a counter
     #[command(examples = &["kv incr visits", "kv incr stock/42 -5"])]
     Incr(options::Incr),
     /// Check, read and write several keys in one transaction
     ///
-    /// Quotes count only at the start of a word, so a word like `it's` needs none. A line such as `put title Issue #12`
-    /// is refused as ambiguous. In JSON, values must be strings.
+    /// Quotes are special only at the start of a word, so a word like `it's` needs no quoting. A line such as
+    /// `put title Issue #12` is rejected as ambiguous. In JSON input, values must be strings.
     #[command(after_help = txn::STATEMENTS)]
     #[command(examples = &["kv txn transfer.txn"])]
     Txn {
-        /// The file with the statements; by default standard input
+        /// The file to read statements from; defaults to standard input
         file: Option<PathBuf>,
     },
-    /// Show the changes of keys as they happen
+    /// Watch keys and print changes as they happen
     ///
-    /// An outage is reported every 30 s. After Ctrl-C or SIGTERM, kv exits with 0.
+    /// During an outage, kv prints a warning every 30 s. On Ctrl-C or SIGTERM, it exits with status 0.
     #[command(examples = &["kv watch user/ --initial", "kv watch --key user/1"])]
     Watch(options::Watch),
     /// Run a command while holding a distributed lock
     ///
-    /// The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed on to the command. After a signal during the wait for
-    /// the lock, kv exits with 128 plus the signal's number.
+    /// The signals HUP, INT, QUIT, TERM, USR1 and USR2 are forwarded to the command. If a signal arrives while kv is
+    /// still waiting for the lock, kv exits with 128 plus the signal number.
     #[command(examples = &["kv lock locks/migration --wait 5m -- ./migrate"])]
     Lock(LockCommand),
     /// Manage topics, consumer groups and dead-letter queues
@@ -120,31 +122,33 @@ pub(crate) enum Command {
     Topic(TopicCommand),
     /// Publish a message, or one for each line of standard input
     ///
-    /// An empty line is an empty message. The input counts as binary from the first line that has a control character
-    /// other than tab, form feed or escape, or that ends with LF and is not UTF-8. A binary line loses only its LF or
-    /// CR LF.
+    /// An empty line publishes an empty message. The input is treated as binary starting at the first line that
+    /// contains a control character other than tab, form feed or escape, or that ends with LF and is not valid UTF-8.
+    /// From a binary line, only the trailing LF or CR LF is stripped.
     #[command(examples = &["kv publish mails 'welcome ada' --delay 15m", "kv publish news < lines.txt"])]
     Publish(Publish),
-    /// Show the messages of a topic as they come
+    /// Print a topic's messages as they arrive
     #[command(examples = &["kv subscribe news --from last:10"])]
     Subscribe(Subscribe),
     /// Consume messages in a group, and run a command for each
     ///
-    /// The command's standard input is an unnamed file in TMPDIR. KV_MESSAGE_KEY is empty if the key is longer than 4
-    /// KiB or has a zero byte. kv exits with 3 if the topic is deleted, and with 1 if the output is closed.
+    /// The command's standard input is an anonymous temporary file in TMPDIR. KV_MESSAGE_KEY is empty if the key is
+    /// larger than 4 KiB or contains a NUL byte. kv exits with status 3 if the topic is deleted, and with 1 if standard
+    /// output is closed.
     ///
-    /// Without a command, on Linux, kv acknowledges a message once the pipe's reader has read it. Note that with
-    /// --batch, a reader such as `head` reads more than it prints.
+    /// Without a command, on Linux, kv acknowledges a message once it has been read from the output pipe. Note that
+    /// with --batch, a reader such as `head` reads more messages than it prints.
     #[command(examples = &["kv consume mails --group senders --jobs 8 -- ./send-mail"])]
     Consume(Consume),
     /// Write keys to standard output as JSON lines
     ///
-    /// If a read fails with --snapshot, the last line has only the field `incomplete`, which `kv import` refuses.
+    /// If a read fails with --snapshot, the export ends with a line that has only the field `incomplete`. `kv import`
+    /// rejects that line.
     #[command(examples = &["kv export user/ --snapshot > users.jsonl"])]
     Export(Export),
-    /// Load keys from an export, or from a dump of etcd
+    /// Load keys from a kv export or an etcd dump
     ///
-    /// If a key has several entries, the last one wins. Unknown fields are refused.
+    /// If a key appears more than once, the last entry wins. Unknown fields are rejected.
     #[command(examples = &["kv import users.jsonl"])]
     Import(Import),
     /// Store, fetch, list and delete files of any size
@@ -153,29 +157,31 @@ pub(crate) enum Command {
     Blob(BlobCommand),
     /// Take, list, verify, read and prune backups
     ///
-    /// Only taking a backup needs a cluster. A new directory must not look like a subcommand: write ./status, not
-    /// status.
+    /// Only taking a backup needs a running cluster. The name of a new backup directory must not look like a
+    /// subcommand: write ./status, not status.
     #[command(option_groups = help::BACKUP)]
     #[command(examples = &["kv backup /var/backups/kv --keep-daily 7", "kv backup list /var/backups/kv"])]
     Backup(BackupCommand),
     /// Restore a whole backup, or some of its keys
     ///
-    /// A whole restore needs an empty cluster. With --prefix, --key or --only-missing, the cluster may have keys.
+    /// A full restore needs an empty cluster. With --prefix, --key or --only-missing, the cluster may already contain
+    /// keys.
     #[command(option_groups = help::RESTORE)]
     #[command(examples = &["kv restore /var/backups/kv", "kv restore /var/backups/kv --prefix orders/ --only-missing"])]
     Restore(Restore),
-    /// Take back the changes between two backups
+    /// Revert the changes made between two backups
     ///
-    /// Keys that differ between the backups get their earlier state. Later writes stay, so applications may run.
+    /// Keys that differ between the two backups are reverted to their earlier state. Later writes are preserved, so
+    /// applications can keep running.
     #[command(option_groups = help::UNDO)]
     #[command(examples = &["kv undo /var/backups/kv --prefix orders/ --from 10m --to 5m --dry-run"])]
     Undo(UndoCommand),
     /// Show nodes, shards, leaders, terms and lag
     ///
-    /// --wait does not wait for a drained, dead or leaving node if that node's shards tolerate one more failure.
+    /// --wait ignores a drained, dead or leaving node as long as that node's shards can tolerate one more failure.
     #[command(examples = &["kv status", "kv status --wait 5m --settled"])]
     Status(Status),
-    /// Diagnose current and coming problems, and suggest fixes
+    /// Diagnose current and upcoming problems, and suggest fixes
     #[command(after_help = doctor::EXIT_CODES)]
     Doctor(Doctor),
     /// Show and change the settings of the running cluster
@@ -204,9 +210,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     #[command(examples = &["kv ticket issue ada --subscribe 'room.*' --publish room.7 --ttl 1h"])]
     Ticket(TicketCommand),
-    /// Show recent changes of users, members and shards
+    /// Show recent changes to users, members and shards
     Audit,
-    /// Save the addresses and tokens of clusters, and switch clusters
+    /// Save cluster addresses and tokens, and switch between clusters
     #[command(subcommand)]
     #[command(examples = &[
         "kv context add prod 'host1:7101?tls=ca.pem' --token-stdin < admin.token",
@@ -215,19 +221,19 @@ pub(crate) enum Command {
     Context(ContextCommand),
     /// Measure throughput and latency
     ///
-    /// The values are random, and do not compress.
+    /// The generated values are random and incompressible.
     #[command(option_groups = help::BENCH)]
     #[command(examples = &["kv bench --mix put --duration 30s --remove", "kv bench --mix get --fill --rate 5000"])]
     Bench(Box<bench::Options>),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     #[command(examples = &["kv completion bash > ~/.local/share/bash-completion/completions/kv"])]
     Completion {
-        /// The shell
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Write man pages
+    /// Generate man pages
     Man {
-        /// The directory for them
+        /// The directory to write the man pages to
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },

@@ -1,4 +1,5 @@
-//! `backup scan` and `backup get`: read the keys of a backup without a cluster, and write them as `scan` and `get` do.
+//! `backup scan` and `backup get`: read keys from a backup without a cluster, and print them in the same format as
+//! `scan` and `get`.
 
 use std::ffi::OsString;
 
@@ -15,12 +16,13 @@ use crate::{
     output::{Output, exit::Exit},
 };
 
-/// The backup to look into.
+/// Options that select the backup to read.
 #[derive(Debug, clap::Args)]
 struct Source {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup with this id, or the last one up to this time (in UTC, or with an offset) or age; by default the newest
+    /// The backup to read: an id, or the last backup up to a time (UTC, or with an offset) or age; defaults to the
+    /// newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]
@@ -33,7 +35,7 @@ pub(super) struct Scan {
     source: Source,
     #[command(flatten)]
     range: Range,
-    /// Leave the values out
+    /// Print only the keys, without their values
     #[arg(long)]
     keys_only: bool,
 }
@@ -42,7 +44,7 @@ pub(super) struct Scan {
 pub(super) struct Get {
     #[command(flatten)]
     source: Source,
-    /// The key
+    /// The key to read
     key: OsString,
 }
 
@@ -70,7 +72,8 @@ pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Resul
     write_entry(&entry.key, &entry.value, entry.revision, None, output)
 }
 
-/// Reads all of the backup, since the write of a transaction counts only if another shard says so.
+/// Finds the requested backup and verifies all of its shards, skipping corrupt ones. Every shard must be read, because
+/// another shard may record whether a transaction's write was committed.
 async fn open(session: &Session, source: &Source) -> Result<Verified, Exit> {
     let store = session.open(&source.url).await?;
     let backup =

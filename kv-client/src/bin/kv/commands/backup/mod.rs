@@ -1,4 +1,4 @@
-//! `backup` and its subcommands.
+//! The `kv backup` command and its subcommands.
 
 mod inspect;
 mod periodic;
@@ -19,7 +19,7 @@ use crate::{
     output::{Format, Output, exit::Exit, table},
 };
 
-/// Takes a backup, or works on those of a store.
+/// Arguments of `kv backup`, which takes a backup or, with a subcommand, manages existing backups.
 #[derive(Debug, clap::Args)]
 #[command(subcommand_negates_reqs = true, after_help = URLS)]
 pub(crate) struct BackupCommand {
@@ -31,7 +31,7 @@ pub(crate) struct BackupCommand {
     on_store: Option<StoreCommand>,
 }
 
-/// The subcommands. None of them needs a cluster.
+/// The subcommands of `kv backup`. They operate on the backup store alone and need no cluster.
 #[derive(Debug, clap::Subcommand)]
 enum StoreCommand {
     /// List the backups; needs no cluster
@@ -41,15 +41,15 @@ enum StoreCommand {
     },
     /// Read all backups, and check their hashes and digests; needs no cluster
     Verify(verify::Verify),
-    /// List the keys of a backup and their values, shard by shard; needs no cluster
+    /// List a backup's keys and values, shard by shard; needs no cluster
     Scan(inspect::Scan),
-    /// Read a key of a backup; needs no cluster
+    /// Read a key from a backup; needs no cluster
     Get(inspect::Get),
-    /// Exempt a backup from the --keep options; needs no cluster
+    /// Protect a backup from pruning by the --keep options; needs no cluster
     Protect(prune::Protect),
-    /// Remove the backups that no rule keeps, and the files that no backup needs; needs no cluster
+    /// Remove backups that no retention rule keeps, and unreferenced files; needs no cluster
     Prune(prune::Prune),
-    /// Remove backups by their ids, and the files that no other needs; needs no cluster
+    /// Remove backups by id, along with the files that only they use; needs no cluster
     Remove(prune::Remove),
 }
 
@@ -85,13 +85,14 @@ async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit>
         Format::Table => {
             output.line(table(["TIME", "ID", "DATA", "FILES", "ENCRYPTED", "CLUSTER", "PROTECTED"], rows.collect()))?
         }
-        // Scripts rely on the cluster being the last field.
+        // Omit the PROTECTED column, because scripts rely on the cluster id being the last field.
         Format::Raw => rows.into_iter().try_for_each(|[row @ .., _]| output.line(row.join("\t")))?,
     }
     report_errors(listed.into_iter().filter_map(Result::err).collect(), "")
 }
 
-/// Tells all errors, and ends with the last and a sentence on what to do.
+/// Prints all errors except the last to standard error, and returns the last as the exit reason, followed by `advice`.
+/// Returns `Ok` if there are no errors.
 fn report_errors(mut errors: Vec<Error>, advice: &str) -> Result<(), Exit> {
     let last = errors.pop();
     errors.iter().for_each(|error| eprintln!("kv: {error}"));

@@ -1,10 +1,11 @@
-//! `backup URL --every INTERVAL`: takes one backup after the other, until a signal comes.
+//! `backup URL --every INTERVAL`: takes backups periodically until interrupted by a signal.
 //!
-//! Each run connects and opens the store anew, as that of a timer would. So it finds renewed certificates and a missing
-//! mount, and holds neither the store's lock nor memory until the next.
+//! Each run reconnects to the cluster and reopens the store, just as a scheduled job would. It therefore picks up
+//! renewed certificates and detects a missing mount, and holds neither the store's lock nor memory between runs.
 //!
-//! Until the first backup succeeds, wrong usage and a denial end the command. After that, the options are known to be
-//! right, so the same errors come from something that can be repaired, such as an expired certificate.
+//! Until the first backup succeeds, usage errors and permission errors terminate the command. After that the options
+//! are known to be valid, so the same errors must have a cause that can be fixed, such as an expired certificate, and
+//! the backup is retried.
 
 use std::time::Duration;
 
@@ -23,12 +24,13 @@ use crate::{
     signals,
 };
 
-/// A prune lists all files and reads all manifests, so most runs do without.
+/// Maximum time between prunes during periodic backups. Pruning lists every file and reads every manifest, so most runs
+/// skip it.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Maximum delay between a failed run and its retry.
+/// Maximum delay before a failed backup is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// The backups of one command.
+/// The settings shared by all runs of a `kv backup --every` command.
 pub(super) struct PeriodicBackup<'a> {
     pub(super) common: &'a Common,
     pub(super) session: &'a Session,
@@ -36,7 +38,7 @@ pub(super) struct PeriodicBackup<'a> {
     pub(super) options: &'a BackupOptions,
 }
 
-/// The last run that pruned.
+/// When a periodic backup last pruned the store, and how many backups it has taken since.
 #[derive(Clone, Copy)]
 struct LastPrune {
     began: Instant,
@@ -59,7 +61,8 @@ impl PeriodicBackup<'_> {
         let mut has_cluster_failed = false;
         loop {
             let began = Instant::now();
-            // Only a success puts it back. A quick run would not find the files that a failed one has copied.
+            // `last_prune` is only set again on success, so a failure forces a full run. A quick run would not find the
+            // files that the failed run already uploaded.
             let recent = last_prune.take().filter(|last| last.is_recent(self.options.retention.last));
 
             let result = self.session.with_progress(self.take_one(recent.is_some(), has_cluster_failed)).await;
@@ -70,7 +73,7 @@ impl PeriodicBackup<'_> {
                     has_succeeded = true;
                     match print_result(&taken, output) {
                         Ok(()) => {}
-                        // A closed pipe never reopens, but a full disk can be cleared.
+                        // A closed pipe is permanent, but other output errors, such as a full disk, can be fixed.
                         Err(Exit::OutputClosed) => return Err(Exit::OutputClosed),
                         Err(failure) => _ = failure.report(),
                     }
@@ -120,32 +123,35 @@ impl PeriodicBackup<'_> {
     }
 }
 
-/// Returns the time from the end of a run to the next. Even a slow failure is followed by a delay, in which other
-/// commands can lock the store.
+/// Returns the delay between the end of one backup run and the start of the next. A failure is always followed by a
+/// delay, even if the run overran the interval, so that other commands get a chance to lock the store.
 fn delay(interval: Duration, run_time: Duration, has_failed: bool) -> Duration {
     if has_failed { interval.min(RETRY_AFTER) } else { interval.saturating_sub(run_time) }
 }
 
-/// Returns whether the cluster was recovered without these nodes, which is permanent.
+/// Returns whether the error means that the cluster was recovered without the nodes we connected to. That is permanent,
+/// so a retry can't help.
 fn is_abandoned(error: &Error) -> bool {
     matches!(error, Error::Invalid(what) if what.contains("recovered without them"))
 }
 
 impl LastPrune {
-    /// Counts a run, which has pruned unless there was a recent prune.
+    /// Returns the updated prune state after a successful backup that started at `began`. The backup pruned the store
+    /// only if `recent` is `None`.
     fn after_run(recent: Option<Self>, began: Instant) -> Self {
         recent.map_or(Self { began, runs_since: 0 }, |last| Self { runs_since: last.runs_since + 1, ..last })
     }
 
-    /// Whether the next run may do without a prune. A store never gets more than twice the backups of `--keep`.
+    /// Returns whether the last prune is recent enough for the next backup to skip pruning. Ensures that the store
+    /// never holds more than twice the number of backups set by `--keep`.
     fn is_recent(self, keep: usize) -> bool {
         self.began.elapsed() < PRUNE_INTERVAL && (keep == 0 || self.runs_since + 1 < keep)
     }
 }
 
-/// A run that has made no backup.
+/// Why a periodic backup run failed.
 enum RunError {
-    /// Wrong usage, or a denial by the cluster.
+    /// A usage error, or the cluster denied permission.
     Setup(Error),
     Other(Error),
 }
@@ -154,7 +160,7 @@ impl From<Error> for RunError {
     fn from(error: Error) -> Self {
         match &error {
             Error::Invalid(_) => Self::Setup(error),
-            // Not so for the nodes' `Invalid`, which they also answer during a restore.
+            // An `Invalid` error from the cluster is not a setup error, because nodes also return it during a restore.
             Error::Cluster(cause) if cause.kind() == ErrorKind::Denied => Self::Setup(error),
             _ => Self::Other(error),
         }

@@ -1,4 +1,5 @@
-//! `backup prune`, `backup protect` and `backup remove`, and the rules that `backup` shares with the first.
+//! `backup prune`, `backup protect` and `backup remove`, and the retention options shared by `backup` and
+//! `backup prune`.
 
 use std::num::NonZeroUsize;
 
@@ -16,22 +17,22 @@ use crate::{
 
 const LEFT_WHOLE: &str = "The backups that are left are whole.";
 
-/// The backups of a cluster that stay.
+/// Retention options, which determine the backups to keep for each cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct Rules {
-    /// Keep the newest N backups of a cluster, and remove those that no --keep option keeps
+    /// Keep each cluster's newest N backups, and remove any backup that no --keep option retains
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
-    /// Keep the last backup of each of the last N hours that have one
+    /// Keep the last backup of each hour, for the last N hours that have a backup
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_hourly: Option<NonZeroUsize>,
-    /// Keep the last backup of each of the last N days, in UTC, that have one
+    /// Keep the last backup of each day (UTC), for the last N days that have a backup
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_daily: Option<NonZeroUsize>,
-    /// Keep the last backup of each of the last N weeks that have one
+    /// Keep the last backup of each week, for the last N weeks that have a backup
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_weekly: Option<NonZeroUsize>,
-    /// Keep the last backup of each of the last N months that have one
+    /// Keep the last backup of each month, for the last N months that have a backup
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_monthly: Option<NonZeroUsize>,
 }
@@ -56,10 +57,10 @@ pub(super) struct Prune {
     url: String,
     #[command(flatten)]
     rules: Rules,
-    /// Only say what would be removed
+    /// Show what would be removed, without removing anything
     #[arg(long)]
     dry_run: bool,
-    /// Also remove the files that stay because their manifests in backups/ went missing
+    /// Also remove orphaned files, which are otherwise kept when their manifests are missing from backups/
     #[arg(long, conflicts_with = "dry_run")]
     orphans: bool,
 }
@@ -68,10 +69,10 @@ pub(super) struct Prune {
 pub(super) struct Remove {
     /// The directory or object store URL of the backups
     url: String,
-    /// The id of a backup, or its first four or more digits
+    /// A backup id, or a prefix of at least four digits
     #[arg(required = true, value_name = "ID", value_parser = id)]
     ids: Vec<String>,
-    /// Also remove a backup whose restore began in the last two days
+    /// Remove a backup even if a restore from it started in the last two days
     #[arg(long)]
     force: bool,
 }
@@ -80,7 +81,7 @@ pub(super) struct Remove {
 pub(super) struct Protect {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup with this id, or the last one up to this time, or `newest`
+    /// The backup to protect: an id, the last backup up to a time, or `newest`
     #[arg(value_name = "TIME|ID")]
     at: At,
 }

@@ -1,4 +1,4 @@
-//! `restore`: proves a backup, says what it would overwrite, and writes it.
+//! `restore`: verifies a backup, reports what it would overwrite, and writes it to the cluster.
 
 use std::{
     ffi::OsString,
@@ -21,42 +21,43 @@ use crate::{
 
 const UNCHANGED: &str = "Nothing was written.";
 
-/// Restores a backup.
+/// Arguments of `kv restore`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = URLS)]
 pub(crate) struct Restore {
     /// The directory or object store URL of the backups
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
-    /// The backup with this id, or the last one up to this time (in UTC, or with an offset) or age; by default the newest
+    /// The backup to restore: an id, or the last backup up to a time (UTC, or with an offset) or age; defaults to the
+    /// newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     /// Restore the keys with this prefix into a live cluster; '' for all keys
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Restore this key into a live cluster; a blob's key includes its pieces
+    /// Restore this key into a live cluster; for a blob's key, its data is restored too
     #[arg(long, conflicts_with = "prefix")]
     key: Option<OsString>,
     /// Restore only the keys that are missing from a live cluster
     ///
-    /// Without --prefix or --key, all keys that it lacks.
+    /// Without --prefix or --key, this restores every missing key.
     #[arg(long)]
     only_missing: bool,
-    /// Verify the backup and say what would be written, but write nothing
+    /// Verify the backup and show what would be written, without writing anything
     #[arg(long)]
     dry_run: bool,
-    /// Restore the intact shards of a damaged backup, and say what is left out
+    /// Restore the intact shards of a corrupt backup, and report what was skipped
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
     reading: Reading,
-    /// Also add the backup's users that the cluster lacks, with their tokens of that time
+    /// Also restore users that are missing from the cluster, with the tokens they had at backup time
     #[arg(long)]
     with_users: bool,
     /// Overwrite keys and add users without asking for confirmation
     #[arg(long)]
     yes: bool,
-    /// Give up an interrupted restore, and serve the keys that it has written
+    /// Abandon an interrupted restore, and start serving the keys restored so far
     #[arg(long, conflicts_with_all = ["at", "prefix", "key", "only_missing", "dry_run", "skip_damaged", "with_users"])]
     cancel: bool,
     #[command(flatten)]
@@ -64,7 +65,7 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    /// `None` for the restore of everything into an empty cluster.
+    /// Returns the keys to restore into a live cluster, or `None` for a full restore into an empty cluster.
     fn selection(&self) -> Option<Selection> {
         let selection = match (&self.key, &self.prefix) {
             (Some(key), _) => Selection::key(key.as_encoded_bytes()),
@@ -76,11 +77,11 @@ impl Restore {
     }
 }
 
-/// A restore that has written nothing yet.
+/// A restore whose backup has been chosen and verified, but which has not written anything yet.
 struct PreparedRestore {
     backup: Backup,
     verified: Verified,
-    /// For a cluster that goes on serving.
+    /// The plan for restoring into a live cluster. `None` for a full restore into an empty cluster.
     plan: Option<Plan>,
     is_foreign: bool,
 }
@@ -101,7 +102,8 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
         confirm(&prepared.backup)?;
     }
 
-    // By the time of a retry, the newest backup may be one of the half-restored cluster.
+    // Include the backup id in the advice. By the time of a retry, the newest backup may be of the half-restored
+    // cluster.
     let id = &prepared.backup.id;
     let state = match prepared.plan {
         Some(_) => format!("Some keys may be written. The same command writes all again, with --at {id}."),
@@ -123,7 +125,7 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
     output.line(format!("OK  {} written{users}{rest}", counted(written)))
 }
 
-/// Chooses and proves the backup, and compares it with the cluster.
+/// Chooses and verifies the backup to restore, and compares it with the cluster's current contents.
 async fn prepare(session: &Session, store: &Store, client: &Client, args: &Restore) -> Result<PreparedRestore, Error> {
     let cluster = client.cluster_id().await?;
     let selection = args.selection();
@@ -171,7 +173,8 @@ impl PreparedRestore {
         [self.verified.left_out(), self.preview().map_or(&[], |preview| &preview.left_out)].concat()
     }
 
-    /// An empty backup must not pass for the one that brings the keys back. But only its users may be wanted.
+    /// Fails if there are no keys to restore, so that restoring an empty backup is not mistaken for a successful
+    /// recovery. Makes an exception for `--with-users`, where the users may be all that is wanted.
     fn check_has_keys(&self, args: &Restore) -> Result<(), Error> {
         let keys = self.preview().map_or(self.verified.keys(), |preview| preview.keys);
         let is_for_users = args.with_users && (self.verified.keys() > 0 || matches!(args.at, Some(At::Id(_))));
@@ -206,12 +209,13 @@ impl PreparedRestore {
         }
     }
 
-    /// Returns the number of keys written, the users added, and what had to be left out after all.
+    /// Performs the restore. Returns the number of keys written, the names of the users added, and messages about
+    /// anything that had to be skipped while writing.
     async fn write(&self, client: &Client, with_users: bool) -> Result<(u64, Vec<String>, Vec<String>), Error> {
         if with_users && self.plan.is_none() {
             self.verified.begin_restore(client).await?;
         }
-        // Users come first: once all keys are there, the same command would be refused.
+        // Restore the users first, because once all keys are written, a retry of the same command would be rejected.
         let users = if with_users { self.verified.restore_users(client).await? } else { Vec::new() };
         match &self.plan {
             Some(plan) => plan.restore(client).await.map(|restored| (restored.written, users, restored.left_out)),
@@ -250,14 +254,15 @@ fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. 
     }
 }
 
-/// Warns of a restore that changes no value, as happens if the backup already contains the mistake.
+/// Prints a warning if the restore would not change any value. That happens if the backup was taken after the mistake
+/// that the user wants to fix.
 fn warn_if_no_effect(preview: &Preview) {
     if preview.keys > 0 && preview.missing + preview.overwritten == 0 {
         eprintln!("no value would change; if this backup was taken after the mistake, choose an earlier one with --at");
     }
 }
 
-/// Lists the users that would be added, and returns their names.
+/// Prints the users that the restore would add to the cluster, and returns their names.
 async fn print_new_users(client: &Client, verified: &Verified) -> Result<Vec<String>, Exit> {
     let present = client.admin().users().await.map_err(|error| unchanged(error.into()))?;
     let mut users = verified.users();

@@ -1,4 +1,4 @@
-//! The commands on backups share the options of a store, the progress bar, Ctrl-C, and the exit codes.
+//! Code shared by the backup commands: store options, the progress bar, Ctrl-C handling and exit codes.
 
 use std::{
     fmt::Display,
@@ -27,25 +27,26 @@ URL is a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. A
 environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.";
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
-/// Time between two lines of progress, where standard error is no terminal.
+/// Interval between progress lines when standard error is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
-/// A longer identity file is refused.
+/// Maximum size of an age identity (secret key) file, in bytes. Larger files are rejected.
 const IDENTITY_BYTES_MAX: u64 = 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StoreTimeout {
-    /// Time for each request to the store, retries included; a shorter outage fails nothing
+    /// Timeout for each request to the backup store, including retries; shorter outages are tolerated
     #[arg(long, global = true, value_name = "DURATION", default_value = "2m", value_parser = typed::duration)]
     store_timeout: Duration,
 }
 
-/// The options of the commands that read the files of a backup.
+/// Options shared by the commands that read a backup's data files.
 #[derive(Debug, clap::Args)]
 pub(super) struct Reading {
-    /// The file with the age secret key, for an encrypted backup; without it `verify` checks only the hashes
+    /// The file with the age secret key that decrypts the backup; without it, `verify` checks only the hashes of an
+    /// encrypted backup
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// Work on this many shards at once, up to 64; each takes about 50 MiB of memory
+    /// Number of shards to process in parallel, up to 64; each uses about 50 MiB of memory
     #[arg(long, value_name = "N", default_value_t = JOBS_DEFAULT.get() as u8, value_parser = text::number_within::<u8>(1..=64))]
     jobs: u8,
 }
@@ -56,7 +57,7 @@ impl Reading {
     }
 }
 
-/// The work of one command on one store.
+/// A command's access to a backup store: holds the store options, and reports the progress of operations.
 pub(super) struct Session {
     pub(super) options: StoreOptions,
 }
@@ -78,7 +79,8 @@ impl Session {
         self.with_progress(Store::open(url, self.options.clone())).await.map_err(stopped(""))
     }
 
-    /// Shows the progress of the work: a bar on a terminal, else a line now and then. It tells each warning as it comes.
+    /// Runs `work` while showing its progress, as a bar on a terminal and as periodic lines otherwise. Warnings are
+    /// printed as they occur.
     pub(super) async fn with_progress<T>(&self, work: impl Future<Output = T>) -> T {
         let template = "{prefix} [{bar:30}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
@@ -109,7 +111,8 @@ impl Session {
         }
     }
 
-    /// The same for work that writes. From here on SIGINT and SIGTERM let it clean up and say how far it got.
+    /// Like `with_progress`, but for operations that write. From this call on, SIGINT and SIGTERM interrupt the
+    /// operation instead of killing the process, so that it can clean up and report how far it got.
     pub(super) async fn with_progress_and_cleanup<T>(&self, work: impl Future<Output = T>) -> T {
         let tracker = self.options.tracker.clone();
         tokio::spawn(signals::interrupted().map(move |()| tracker.interrupt()));
@@ -131,7 +134,8 @@ fn read_identities(path: &Path) -> Result<String, Exit> {
     if bytes.len() as u64 > IDENTITY_BYTES_MAX {
         return Err(refused(&"it has over 1 MiB, so it is no identity file"));
     }
-    // The rest of an encrypted file is no text. Its first line tells the store what it is.
+    // The identity file is itself encrypted, so only its first line is text. Keep that line, which is enough for the
+    // store to recognize the format.
     if bytes.starts_with(b"age-encryption.org/") {
         bytes.truncate(bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len()));
     }
@@ -142,7 +146,8 @@ fn read_identities(path: &Path) -> Result<String, Exit> {
     Ok(text)
 }
 
-/// The end after an error, with a sentence on the state that it leaves.
+/// Returns a function that converts a backup error to an `Exit`. The message is followed by `state`, which tells the
+/// user what state the failure left things in.
 pub(super) fn stopped(state: &str) -> impl Fn(Error) -> Exit {
     move |error| {
         let message = format!("{error}\n    {state}").trim_end().to_owned();

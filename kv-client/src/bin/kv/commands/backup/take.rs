@@ -17,13 +17,15 @@ use crate::{
     output::{Format, Output, exit::Exit, log},
 };
 
-/// The exit code of a backup that is whole, and so must not be taken again at once.
+/// Exit code for a backup that completed, but whose pruning or protection step failed. It is distinct so that scripts
+/// don't immediately retake the backup.
 const NOT_PRUNED: u8 = 9;
 pub(super) const NOT_MADE: &str =
     "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
 
 const SUBCOMMANDS: [&str; 7] = ["list", "verify", "scan", "get", "protect", "prune", "remove"];
-/// Words that other tools have as subcommands.
+/// Subcommand names from other tools that users might try with `kv backup`. They are rejected instead of being treated
+/// as a new backup directory.
 const GUESSES: &str = "abort add cancel cat check clean cleanup config create del delete describe diff du dump expire \
     export find forget gc history import info init inspect keys ls log logs make now purge read repair restore rm run \
     save schedule show size start stat state stats status stop take test unlock validate version view";
@@ -33,7 +35,7 @@ pub(super) struct Take {
     /// The directory or object store URL of the backups
     #[arg(required = true)]
     url: Option<String>,
-    /// Keep running, and begin a backup at this interval, such as 10s; a failed one is reported and repeated
+    /// Keep running and start a backup at this interval, such as 10s; failed backups are reported and retried
     #[arg(long, value_name = "DURATION", value_parser = periodic::interval, conflicts_with_all = ["protect", "full"])]
     every: Option<Duration>,
     #[command(flatten)]
@@ -41,16 +43,16 @@ pub(super) struct Take {
     /// Keep this backup until you delete it with `kv backup remove`
     #[arg(long)]
     protect: bool,
-    /// Copy all files again, and share none with earlier backups
+    /// Copy all files again, instead of sharing unchanged files with earlier backups
     #[arg(long)]
     full: bool,
     /// Encrypt to this age public key (age1...); may be repeated
     #[arg(long, value_name = "RECIPIENT")]
     encrypt_to: Vec<String>,
-    /// Take a backup without encryption, although the last one is encrypted
+    /// Take an unencrypted backup even though the previous backup is encrypted
     #[arg(long, conflicts_with = "encrypt_to")]
     no_encryption: bool,
-    /// The rate at which the nodes are read, such as 64MiB; 0 for no limit
+    /// Maximum rate at which data is read from the nodes, such as 64MiB; 0 for no limit
     #[arg(long, value_name = "SIZE", default_value_t = BYTES_PER_SECOND_DEFAULT, value_parser = typed::size)]
     bytes_per_second: u64,
 }
@@ -91,7 +93,7 @@ pub(super) async fn run(common: &Common, args: Take, session: Session, output: &
     check_pruned(&taken, &options)
 }
 
-/// Fails if the backup was not protected as asked, or older ones were not removed.
+/// Fails if a completed backup could not be protected as requested, or if older backups could not be pruned.
 pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(), Exit> {
     let state = if options.is_protected && !taken.backup.is_protected {
         format!("The backup is whole, but not protected. Run `kv backup protect URL {}`.", taken.backup.id)
@@ -102,12 +104,13 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
     taken.removed.clone().map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
-/// Any other word is a directory, into which all keys would be written.
+/// Returns whether `word` looks like a guessed or mistyped subcommand. Any other word is treated as a directory, and
+/// all keys are backed up into it.
 fn is_meant_as_subcommand(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
     let is_slip_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
     let is_known = SUBCOMMANDS.into_iter().chain(GUESSES.split(' ')).any(|known| known == word);
-    // A directory may well be called `last` or `project`.
+    // `last` and `project` are one typo away from `list` and `protect`, but are plausible directory names.
     let is_slip = !["last", "project"].contains(&word.as_str())
         && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);
     is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))

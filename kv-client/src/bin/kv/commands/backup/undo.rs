@@ -1,4 +1,4 @@
-//! `undo`: compares two backups, says what it would take back, and does that.
+//! `undo`: compares two backups, previews the changes between them, and reverts those changes.
 
 use std::{
     cell::OnceCell,
@@ -22,30 +22,32 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// The exit code of a condition that has failed.
+/// Exit code for a failed condition. An undo uses it when keys were modified again after the later backup.
 const CONFLICT: u8 = 4;
-/// The preview points out an end of the window that is so many seconds from its time. Frequent backups are nearer.
+/// Minimum gap, in seconds, between a requested time and the backup chosen for it that triggers a warning in the undo
+/// preview. With frequent backups the gap stays below this.
 const EXCESS_SECS_MIN: u64 = 15;
 
-/// Undoes the changes between two backups.
+/// Arguments of `kv undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = URLS)]
 pub(crate) struct UndoCommand {
     /// The directory or object store URL of the backups
     url: String,
-    /// Undo the changes of the keys with this prefix; '' for all keys
+    /// Undo changes to the keys with this prefix; '' for all keys
     #[arg(long)]
     prefix: OsString,
-    /// The backup with this id, or the last one before this time (in UTC, or with an offset) or age, such as 5m
+    /// The earlier backup: an id, or the last backup before a time (UTC, or with an offset) or an age such as 5m
     #[arg(long, value_name = "TIME|ID")]
     from: WindowEnd,
-    /// The backup with this id, or the first one after this time or age; `newest` also reverts the good writes since the mistake
+    /// The later backup: an id, or the first backup after a time or age; `newest` also reverts valid writes made since
+    /// the mistake
     #[arg(long, value_name = "TIME|ID", default_value = "newest")]
     to: WindowEnd,
-    /// Leave the keys that have changed again since, and undo the others
+    /// Skip keys that were modified again after the later backup, and undo the rest
     #[arg(long)]
     skip_changed: bool,
-    /// List the keys and what would happen to each, but write nothing
+    /// List each key and what would happen to it, without writing anything
     #[arg(long)]
     dry_run: bool,
     /// Write without asking for confirmation
@@ -103,7 +105,7 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
     if output.format == Format::Json { Ok(()) } else { output.line(format!("OK  {}", summary(&report))) }
 }
 
-/// Chooses, pins, proves and compares the backups.
+/// Chooses the two backups for an undo, pins them against pruning, then verifies and compares them.
 async fn prepare(
     session: &Session,
     store: &Store,
@@ -113,7 +115,7 @@ async fn prepare(
     let cluster = client.cluster_id().await?;
     let window = session.with_progress(store.window(&args.from, &args.to, cluster)).await?;
 
-    // Also for a dry run, whose reader will come back with these ids.
+    // Pin even in a dry run, since the user is likely to rerun the command with these backup ids.
     for backup in [&window.earlier, &window.later] {
         match session.with_progress(store.pin(backup)).await {
             Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove backup {}.", backup.id),
@@ -131,7 +133,7 @@ fn unchanged(error: Error) -> Exit {
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
 }
 
-/// Prints a line for each key. A progress bar would garble them.
+/// Previews the undo, printing one line per changed key. Shows no progress bar, which would garble the lines.
 async fn list_keys(session: &Session, undo: &Undo, client: &Client, output: &Output) -> Result<UndoReport, Exit> {
     let failure = OnceCell::new();
     let list = |key: &[u8], kind, verdict| {
@@ -176,7 +178,8 @@ fn print_preview(window: &Window, preview: &UndoReport, url: &str) {
     let UndoReport { deleted, overwritten, created, .. } = *preview;
     let times = format!("from {} to {}", time(&window.earlier), time(&window.later));
     eprintln!("{times}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
-    // An age, or the newest backup, moves on. A second run would then also undo the writes since the first.
+    // Print the backup ids, because an age or `newest` resolves differently over time. A second run would then also
+    // undo the writes made since the first.
     eprintln!("to repeat or finish this undo, use {}", ends(window));
     if preview.undone > 0 {
         eprintln!("the good writes of this window are undone too");
@@ -202,13 +205,14 @@ fn print_preview(window: &Window, preview: &UndoReport, url: &str) {
     print_changed_keys(preview);
 }
 
-/// Quotes a word for a command that the user may paste into a shell.
+/// Quotes `word` if necessary, for use in a suggested command that the user may paste into a shell.
 fn shell_word(word: &str) -> String {
     let is_plain = word.chars().all(|character| character.is_alphanumeric() || "/:._-".contains(character));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
-/// Explains an empty result, which would otherwise look like a repair.
+/// If the backups don't differ under the prefix, prints the likely reason. An empty result could otherwise be mistaken
+/// for a successful repair.
 fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     let UndoReport { deleted, overwritten, created, expiring, parts, tickets, .. } = *preview;
     if deleted + overwritten + created + expiring + parts + tickets > 0 {
@@ -222,7 +226,8 @@ fn explain_no_changes(undo: &Undo, preview: &UndoReport, args: &UndoCommand) {
     }
 }
 
-/// Warns that the newest backup is not the end of the mistake: it may contain later good writes, or miss bad ones.
+/// If `--to` is the newest backup, warns that this backup may not mark the end of the mistake: it may include later
+/// valid writes, or miss bad ones.
 fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
     if args.to != WindowEnd::Backup(At::Newest) {
         return;
@@ -242,7 +247,8 @@ fn warn_if_open_ended(window: &Window, args: &UndoCommand) {
     }
 }
 
-/// The backups around a time may be far from it, above all once those nearby are pruned.
+/// Warns if a chosen backup is far from the time given by `--from` or `--to`. This is especially likely once the nearer
+/// backups have been pruned.
 fn warn_if_window_too_wide(window: &Window, args: &UndoCommand) {
     let secs_between =
         |earlier: SystemTime, later: SystemTime| later.duration_since(earlier).unwrap_or_default().as_secs();
@@ -284,7 +290,7 @@ fn summary(report: &UndoReport) -> String {
     clauses.join("; ")
 }
 
-/// Prints the report, if the format is JSON.
+/// Prints the undo report as JSON. Does nothing for other output formats.
 fn print_json(window: &Window, report: &UndoReport, is_applied: bool, output: &Output) -> Result<(), Exit> {
     if output.format != Format::Json {
         return Ok(());

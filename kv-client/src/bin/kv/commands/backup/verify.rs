@@ -1,4 +1,4 @@
-//! `backup verify`: proves backups whole.
+//! `backup verify`: checks that backups are intact.
 
 use kv_client::console::counted;
 use serde_json::json;
@@ -18,7 +18,7 @@ const AFTER_DAMAGE: &str = "Take a new backup now: it sends the damaged files ag
 pub(super) struct Verify {
     /// The directory or object store URL of the backups
     url: String,
-    /// Only the backup with this id, or the last one up to this time (in UTC, or with an offset) or age, or `newest`
+    /// Verify only one backup: an id, the last backup up to a time (UTC, or with an offset) or age, or `newest`
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]
@@ -61,7 +61,8 @@ pub(super) async fn run(session: Session, args: Verify, output: &Output) -> Resu
     report_errors(errors, if is_damaged { AFTER_DAMAGE } else { "" })
 }
 
-/// Returns the backup with the number of its keys, unless only its hashes can be proven.
+/// Verifies a backup and returns it with its key count. For an encrypted backup without a decryption key, only the file
+/// hashes are checked and the count is `None`.
 async fn verify_backup(
     store: &Store,
     backup: Result<Backup, Error>,

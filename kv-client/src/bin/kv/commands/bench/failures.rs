@@ -1,18 +1,18 @@
-//! The failed operations of a whole benchmark.
+//! Tracks the failed operations of an entire benchmark run.
 //!
-//! A measurement has only those that ended within it. That leaves out the warm-up, and the operations that were still
-//! waiting for their timeout at its end.
+//! A single measurement includes only the failures that occurred within its window. It misses failures during the
+//! warm-up, and operations that had not yet timed out when the window closed.
 
 use std::collections::BTreeMap;
 
 use crate::output::exit::Exit;
 
-/// The number of failures for each kind and outcome, by names such as `Timeout, outcome unknown`.
+/// Failure counts by error kind and outcome, keyed by a label such as `Timeout, outcome unknown`.
 #[derive(Debug, Default)]
 pub(super) struct Failures(pub(super) BTreeMap<String, u64>);
 
 impl Failures {
-    /// Lists them on standard error, which people see even if a script takes the report.
+    /// Prints the failure counts to standard error, where the user sees them even if a script captures the report.
     pub(super) fn warn(&self) {
         if self.0.is_empty() {
             return;
@@ -28,7 +28,8 @@ impl Failures {
         eprintln!("    Rates and latencies leave out failed operations. `kv doctor` looks for causes in the cluster.");
     }
 
-    /// Fails if any operation has failed. Like other commands, it exits with 8 if a write may have happened.
+    /// Returns an error if any operation failed. As with other commands, the exit code is 8 if a write's outcome is
+    /// unknown.
     pub(super) fn check(&self) -> Result<(), Exit> {
         if self.0.is_empty() {
             return Ok(());

@@ -1,9 +1,9 @@
-//! `bench`: runs a mix of puts and gets, with a fixed number outstanding or at a given rate, and reports throughput,
-//! latency and cost.
+//! `bench`: runs a mix of puts and gets, at a fixed concurrency or a fixed rate, and reports throughput, latency and
+//! resource usage.
 //!
-//! All callers run on one thread, so that their CPU time can be reported beside that of the servers. *Caveat*: a closed
-//! loop sends fewer operations to a slow cluster, so its latencies leave out the operations that would have had to
-//! wait; `--rate` counts them.
+//! The load is generated on a single thread, so that the client's CPU time can be reported alongside the servers'.
+//! *Caveat*: a closed loop sends fewer operations to a slow cluster, so its latencies omit the operations that would
+//! have had to wait (coordinated omission). `--rate` includes them.
 
 mod failures;
 pub(crate) mod options;
@@ -29,14 +29,14 @@ use failures::Failures;
 use progress::{Progress, UPDATE_INTERVAL};
 use usage::{Usage, UsageSample};
 
-/// One measurement.
+/// The results and resource usage of one benchmark measurement window.
 #[derive(Debug)]
 struct Measurement {
     window: Window,
     usage: Usage,
 }
 
-/// The results of a load, which matter even if its measurement fails.
+/// The side effects of a benchmark load, which must be cleaned up or reported even if the measurement fails.
 #[derive(Debug, Default)]
 struct Effects {
     /// The number of keys that may have been written.
@@ -44,7 +44,8 @@ struct Effects {
     failures: Failures,
 }
 
-/// Runs the benchmark and prints the report. An interrupt ends it early, with a report of the operations until then.
+/// Runs the benchmark and prints the report. Ctrl-C stops the run early, and the report then covers the operations
+/// completed so far.
 pub(crate) async fn run(common: &Common, options: Options, output: &Output) -> Result<(), Exit> {
     let plan = options.plan();
     plan.keys.check().map_err(Exit::Usage)?;
@@ -60,14 +61,16 @@ pub(crate) async fn run(common: &Common, options: Options, output: &Output) -> R
     });
     effects.failures.warn();
 
-    // Scripts run timed loads through outages and against limits, where failures are a result. But a count is work
-    // that was asked for, and a run without any success has measured nothing.
+    // Scripts run timed benchmarks through outages and against limits, where failures are part of the result. They are
+    // an error only with `--count`, which asks for a specific amount of work, or if no operation succeeded, in which
+    // case nothing was measured.
     let tolerates_failures = succeeded? > 0 && options.count.is_none();
     removed?;
     if tolerates_failures { Ok(()) } else { effects.failures.check() }
 }
 
-/// Runs the load, and notes its effects.
+/// Runs the benchmark load, and returns the measurements and the final usage sample. Records the keys used and the
+/// failures in `effects`.
 async fn measure(
     options: &Options,
     targets: &[Kv],
@@ -91,7 +94,7 @@ async fn measure(
     measured
 }
 
-/// One client for each connection.
+/// Connects one benchmark client for each connection requested with `--connections`.
 async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
     let mut targets = Vec::new();
     for _ in 0..options.connections {
@@ -101,7 +104,7 @@ async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
     Ok(targets)
 }
 
-/// Runs the number of operations that the plan asks for, as one measurement.
+/// Runs a fixed number of operations (`--count`) as a single measurement.
 async fn measure_fixed_count(
     target: &Kv,
     load: &mut Load,
@@ -127,7 +130,7 @@ async fn measure_fixed_count(
     Ok((vec![Measurement { window, usage: Usage::between(&before, &after) }], after))
 }
 
-/// Takes one measurement after another under the same load.
+/// Warms up, then takes `--repeat` consecutive measurements under the same load.
 async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let warming = Progress::of_time(options.warm_up);
     warming.phase("warming up".to_owned());
@@ -157,7 +160,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
     Ok((measured, before))
 }
 
-/// Measures one window. The flag is false if an interrupt ended it early.
+/// Measures the load for `length`. Returns the results, and `false` if Ctrl-C cut the measurement short.
 async fn measure_window(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
     let began = load.begin();
     let until = began + length;

@@ -1,4 +1,4 @@
-//! The options of `bench`.
+//! Command-line options of `kv bench`.
 
 use std::{str::FromStr, time::Duration};
 
@@ -9,44 +9,45 @@ use kv_client::{
 
 use crate::options::{Common, consistency, consistency_text, typed};
 
-/// Measures the cluster.
+/// Options of `kv bench`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Share of puts and gets: put, get, or percentages as in put=20,get=80
+    /// Mix of puts and gets: put, get, or percentages as in put=20,get=80
     #[arg(long, default_value = "put=50,get=50")]
     pub(crate) mix: Mix,
-    /// Operations outstanding at any time; with --rate, at most this many
+    /// Number of operations in flight; with --rate, the maximum number
     #[arg(long, default_value_t = 64, value_parser = kv_client::text::number_within::<u32>(1..=65_536))]
     pub(crate) out: u32,
-    /// Operations per second, due at an even pace; latency then counts from when each was due. Without it, each caller
-    /// sends its next operation when the last one is answered
+    /// Operations per second, scheduled at even intervals; latency is measured from each scheduled start. Without this
+    /// option, each caller sends its next operation as soon as the previous one completes
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     pub(crate) rate: Option<f64>,
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 10_000, value_parser = kv_client::text::positive)]
     pub(crate) keys: u64,
-    /// Length of each key, in bytes or as in 1KiB
+    /// Size of each key, in bytes or with a unit as in 1KiB
     #[arg(long, default_value_t = 16, value_name = "SIZE", value_parser = typed::size_within(1..=4_096))]
     pub(crate) key_bytes: u32,
-    /// Prefix of the keys
+    /// Prefix for the benchmark's keys
     #[arg(long, default_value = "bench/")]
     pub(crate) prefix: String,
-    /// How keys are chosen: uniform, zipf or zipf=SKEW (0.99 if not given), or new: each put on a key not used before
+    /// Key distribution: uniform, zipf, zipf=SKEW (0.99 by default), or new, where each put writes a previously unused
+    /// key
     #[arg(long, default_value = "uniform", value_parser = choice)]
     pub(crate) distribution: Choice,
-    /// Size of each value, in bytes or as in 64KiB
+    /// Size of each value, in bytes or with a unit as in 64KiB
     #[arg(long, default_value_t = 100, value_name = "SIZE", value_parser = typed::size_within(0..=1_048_576))]
     pub(crate) value_bytes: u32,
-    /// Connections to each node, over which the callers are spread
+    /// Number of connections to each node; the load is spread across them
     #[arg(long, default_value_t = 1, value_parser = kv_client::text::number_within::<u32>(1..=1_024))]
     pub(crate) connections: u32,
-    /// How long to run before measuring; not with --count
+    /// How long to run before measuring; ignored with --count
     #[arg(long, default_value = "1s", value_parser = typed::duration)]
     pub(crate) warm_up: Duration,
     /// How long to measure
     #[arg(long, default_value = "10s", value_parser = typed::duration, conflicts_with = "count")]
     pub(crate) duration: Duration,
-    /// How often to measure, under the same load; the median by throughput is shown whole
+    /// Number of measurements to take under the same load; the one with the median throughput is shown in full
     #[arg(long, default_value_t = 1, conflicts_with = "count", value_parser = kv_client::text::number_within::<u32>(1..=1_000))]
     pub(crate) repeat: u32,
     /// Number of operations to run, instead of a duration
@@ -55,22 +56,22 @@ pub(crate) struct Options {
     /// Write all keys once before measuring
     #[arg(long)]
     pub(crate) fill: bool,
-    /// Delete the keys at the end, including those that existed before
+    /// Delete the benchmark's keys afterwards, including any that existed before the run
     #[arg(long)]
     pub(crate) remove: bool,
-    /// How fresh gets must be: linearizable, stale, or bounded=AGE
+    /// Read consistency of gets: linearizable, stale, or bounded=AGE
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     pub(crate) consistency: Consistency,
-    /// Puts do not wait for the disks; they may be lost if their leader loses its leadership
+    /// Acknowledge puts before they reach disk; they may be lost if the shard's leader changes
     #[arg(long = "async")]
     pub(crate) is_async: bool,
-    /// Seed of the choice of keys and values; the same seed chooses the same
+    /// Random seed for keys and values; the same seed generates the same workload
     #[arg(long, default_value_t = 1, value_parser = kv_client::text::number::<u64>)]
     pub(crate) seed: u64,
 }
 
 impl Options {
-    /// The load that these options describe.
+    /// Builds the load plan from these options.
     pub(super) fn plan(&self) -> Plan {
         Plan {
             put_percent: self.mix.put_percent,
@@ -88,7 +89,7 @@ impl Options {
         }
     }
 
-    /// The whole command line, with defaults written out.
+    /// Returns a command line that reproduces this benchmark, with all defaults spelled out.
     pub(super) fn command(&self, common: &Common) -> String {
         let put = self.mix.put_percent;
         let time = |time: Duration| humantime::format_duration(time).to_string().replace(' ', "");
@@ -104,7 +105,7 @@ impl Options {
             Choice::New => "new".to_owned(),
         };
 
-        // A shell would take the `?` and `&` of a query for its own syntax.
+        // Quote endpoints that have a query string, since a shell would interpret its `?` and `&`.
         let quote = if common.endpoints.contains('?') { "'" } else { "" };
         let cluster = match &common.context {
             Some(name) => format!("--context '{name}'"),
@@ -132,7 +133,7 @@ impl Options {
     }
 }
 
-/// How many of a hundred operations are puts.
+/// The benchmark's mix of operations: the percentage of puts, with gets making up the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mix {
     pub(crate) put_percent: u8,
@@ -165,7 +166,7 @@ impl FromStr for Mix {
     }
 }
 
-/// The default of YCSB.
+/// Default skew of the Zipf key distribution, the same as in YCSB.
 const SKEW_DEFAULT: f64 = 0.99;
 
 fn choice(text: &str) -> Result<Choice, String> {

@@ -1,14 +1,14 @@
-//! A progress line on the terminal while a benchmark runs. Nothing is shown if standard error is not a terminal.
+//! Shows a progress bar while a benchmark runs. Nothing is shown if standard error is not a terminal.
 
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use kv_client::load::Load;
 
-/// Time between two updates of the line.
+/// Interval between updates of the benchmark's progress bar.
 pub(super) const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The progress line.
+/// The progress bar of a running benchmark.
 #[derive(Debug)]
 pub(super) struct Progress {
     bar: ProgressBar,
@@ -16,13 +16,13 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The progress of a measurement of this length.
+    /// Creates a progress bar for a measurement that runs for `length`.
     pub(super) fn of_time(length: Duration) -> Self {
         let bar = ProgressBar::new(u64::try_from(length.as_millis()).unwrap_or(u64::MAX));
         Self { bar, is_time: true }.styled()
     }
 
-    /// The progress of a measurement of this many operations.
+    /// Creates a progress bar for a measurement of `count` operations.
     pub(super) fn of_operations(count: u64) -> Self {
         Self { bar: ProgressBar::new(count), is_time: false }.styled()
     }
@@ -33,13 +33,13 @@ impl Progress {
         self
     }
 
-    /// Names the current phase, and starts again from zero.
+    /// Labels the progress bar with a new phase, and resets its position to zero.
     pub(super) fn phase(&self, phase: String) {
         self.bar.set_prefix(phase);
         self.bar.set_position(0);
     }
 
-    /// Shows the progress, and the results so far.
+    /// Updates the progress bar with the current position, throughput, p99 latency and error count.
     pub(super) fn show(&self, elapsed: Duration, load: &Load) {
         let (operations, failures, p99) = load.look(|record| {
             let p99 = [&record.puts, &record.gets].map(|side| side.latency.value_at_quantile(0.99)).into_iter().max();
@@ -51,7 +51,7 @@ impl Progress {
         self.bar.set_message(format!("{rate:.0} per second, p99 {:.2} ms, errors {failures}", p99 as f64 / 1e3));
     }
 
-    /// Removes the line.
+    /// Removes the progress bar from the terminal.
     pub(super) fn clear(&self) {
         self.bar.finish_and_clear();
     }

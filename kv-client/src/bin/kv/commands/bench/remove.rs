@@ -1,4 +1,4 @@
-//! `bench --remove`: deletes the keys of the load at the end.
+//! `bench --remove`: deletes the benchmark's keys after the run.
 
 use std::future::IntoFuture;
 
@@ -7,10 +7,10 @@ use kv_client::load::{Kv, Plan};
 
 use crate::output::exit::Exit;
 
-/// Deletes the keys of all numbers below `used`, with as many deletes outstanding as the load had operations.
+/// Deletes the benchmark keys numbered `0..used`, at the same concurrency as the benchmark itself.
 ///
 /// # Errors
-/// At the first key that can't be deleted, and at an interrupt. The remaining keys are left.
+/// Fails on the first key that can't be deleted, or on Ctrl-C. The remaining keys are left in place.
 pub(super) async fn keys(targets: &[Kv], plan: &Plan, used: u64) -> Result<(), Exit> {
     let clients = targets.iter().map(|target| &target.client).cycle();
     let deletes = (0..used).zip(clients).map(|(number, client)| client.delete(plan.keys.key(number)).into_future());

@@ -1,4 +1,4 @@
-//! The report of a benchmark, with everything that a reader needs to run it again.
+//! Formats the benchmark report, which includes everything needed to reproduce the run.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::{
 
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
 
-/// Above this share of a core, the single thread of the callers may be the bottleneck.
+/// Client CPU usage, as a fraction of one core, above which the report warns that the single-threaded client may be the
+/// bottleneck.
 const CLIENT_CORES_MAX: f64 = 0.7;
 
-/// Writes the report. There must be at least one measurement.
+/// Prints the benchmark report. `measured` must not be empty.
 pub(super) fn write(
     options: &Options,
     common: &Common,
@@ -60,7 +61,8 @@ pub(super) fn write(
     }
 }
 
-/// The index of the measurement with the median throughput; of an even number, the lower of the two in the middle.
+/// Returns the index of the measurement with the median throughput. For an even count, picks the slower of the middle
+/// two.
 fn median(measured: &[Measurement]) -> usize {
     let mut order: Vec<_> = (0..measured.len()).collect();
     order.sort_by(|a, b| measured[*a].window.per_second().total_cmp(&measured[*b].window.per_second()));
@@ -112,7 +114,7 @@ fn as_text(measured: &Measurement) -> String {
     text + "\n" + &cost_text(measured)
 }
 
-/// The cost of an operation, by process.
+/// Formats the resource cost per operation, for each server process and for the client.
 fn cost_text(measured: &Measurement) -> String {
     let operations = measured.window.operations();
     let each = |amount: u64, digits: usize| format!("{:.digits$}", amount as f64 / operations.max(1) as f64);
@@ -190,7 +192,7 @@ fn measured_json(measured: &Measurement) -> Value {
     })
 }
 
-/// The sum over all processes, followed by each process.
+/// Returns the servers' resource usage as JSON: the totals, and a breakdown by process.
 fn servers_json(processes: &[ProcessDelta], operations: u64) -> Value {
     let each = |amount: u64| amount as f64 / operations.max(1) as f64;
     let one = |processes: &[ProcessDelta]| {

@@ -1,8 +1,9 @@
-//! The resources that the servers and this process used during a measurement: the difference of two readings.
+//! Measures the resources that the servers and the client use during a benchmark, as the difference between two
+//! samples.
 //!
-//! Each node reports the use of its process. Nodes that share a process are counted once, together. If a node does not
-//! answer, or was restarted between the readings, no use of the servers is reported at all: an incomplete sum would be
-//! wrong.
+//! Each node reports the usage of its process. A process that runs several nodes is counted once. If a node does not
+//! respond, or restarted between the samples, server usage is not reported at all, because a partial sum would be
+//! misleading.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +11,7 @@ use kv_client::{Client, ClusterStatus, NodeId, ProcessUsage};
 
 use crate::output::exit::Exit;
 
-/// The resources used up to one moment.
+/// A sample of the client's and the servers' cumulative resource usage.
 #[derive(Debug)]
 pub(super) struct UsageSample {
     client_cpu: Duration,
@@ -18,16 +19,16 @@ pub(super) struct UsageSample {
 }
 
 impl UsageSample {
-    /// Asks all nodes.
+    /// Samples the resource usage of this process and of all nodes.
     ///
     /// # Errors
-    /// If the client has no cluster.
+    /// Fails if the cluster status can't be fetched.
     pub(super) async fn take(client: &Client) -> Result<Self, Exit> {
         let status = client.status().await?;
         Ok(Self { client_cpu: cpu_of_this_process(), status })
     }
 
-    /// The processes of the cluster; `None` if a node did not report its process.
+    /// Groups the sampled usage by server process. Returns `None` if any node did not report its usage.
     fn processes(&self) -> Option<Processes> {
         let mut processes = BTreeMap::new();
         for node in &self.status.nodes {
@@ -46,10 +47,11 @@ impl UsageSample {
     }
 }
 
-/// By machine, process id and start time: the use of a process, and the logs of its nodes.
+/// The resource usage of each server process and the WAL counters of its nodes, keyed by host name, process id and
+/// start time.
 type Processes = BTreeMap<(String, u64, u64), (ProcessUsage, Vec<LogUsage>)>;
 
-/// The amount written to a node's log.
+/// A node's cumulative WAL counters: syncs and bytes written.
 #[derive(Debug)]
 struct LogUsage {
     node: NodeId,
@@ -62,32 +64,32 @@ fn cpu_of_this_process() -> Duration {
     Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0))
 }
 
-/// The resources used between two readings.
+/// The resources that the client and the servers used between two samples.
 #[derive(Debug)]
 pub(super) struct Usage {
-    /// CPU of this process.
+    /// CPU time used by the benchmark client.
     pub(super) client_cpu: Duration,
-    /// The processes of the cluster; `None` if the use of one of them is not known.
+    /// Resource usage of each server process, or `None` if it is unknown for any of them.
     pub(super) processes: Option<Vec<ProcessDelta>>,
 }
 
-/// The resources that a process used between two readings.
+/// The resources that one server process used between two samples.
 #[derive(Debug, PartialEq)]
 pub(super) struct ProcessDelta {
-    /// The nodes that run in it.
+    /// The nodes that run in this process.
     pub(super) nodes: Vec<NodeId>,
-    /// Blocks of their logs that were synced.
+    /// Number of WAL blocks that the process's nodes synced to disk.
     pub(super) log_syncs: u64,
-    /// Bytes of these blocks.
+    /// Number of bytes that the process's nodes wrote to their WALs.
     pub(super) log_written_bytes: u64,
     pub(super) cpu: Duration,
     pub(super) voluntary_switches: u64,
-    /// Resident memory at the end, not a difference.
+    /// Resident memory at the second sample, in bytes. This is an absolute value, not a difference.
     pub(super) resident_bytes: u64,
 }
 
 impl Usage {
-    /// The difference of two readings.
+    /// Computes the resources used between two samples.
     pub(super) fn between(before: &UsageSample, after: &UsageSample) -> Self {
         Self { client_cpu: after.client_cpu.saturating_sub(before.client_cpu), processes: deltas(before, after) }
     }
@@ -111,7 +113,7 @@ fn deltas(before: &UsageSample, after: &UsageSample) -> Option<Vec<ProcessDelta>
                 log_syncs: more(|log| log.syncs)?,
                 log_written_bytes: more(|log| log.written_bytes)?,
                 cpu: is.cpu.checked_sub(was.cpu)?,
-                // A thread that ends takes its count with it, so the sum may shrink.
+                // A thread's context switches drop out of the sum when it exits, so the sum can decrease.
                 voluntary_switches: is.voluntary_switches.saturating_sub(was.voluntary_switches),
                 resident_bytes: is.resident_bytes,
             })

@@ -1,4 +1,4 @@
-//! `config`: the settings that change while the cluster runs.
+//! `config`: shows and changes the cluster settings that can be modified at runtime.
 
 use clap::Subcommand;
 use kv_client::admin::{Layout, Setting, format::node_names};
@@ -10,7 +10,7 @@ use crate::{
     output::{Format, Output, exit::Exit, progress::report, shown, table},
 };
 
-/// The settings, for `--help`.
+/// The list of cluster settings shown by `kv config --help`.
 pub(crate) const SETTINGS: &str = "\
 Settings:
   replication            Replicas of each shard: 1, 3 or 5
@@ -39,18 +39,18 @@ pub(crate) enum ConfigCommand {
     /// Change a setting for all nodes; this overrides their flags
     #[command(after_help = SETTINGS)]
     Set {
-        /// The setting
+        /// The name of the setting
         name: String,
-        /// Its value
+        /// The new value of the setting
         #[arg(allow_negative_numbers = true)]
         value: String,
-        /// Agree to a replication of 1, which deletes all other copies
+        /// Confirm setting replication to 1, which deletes all other replicas
         #[arg(long)]
         yes: bool,
     },
     /// Remove a setting, so that each node uses its own flag again
     Unset {
-        /// The setting
+        /// The name of the setting
         name: String,
     },
 }

@@ -1,4 +1,4 @@
-//! `doctor`: the findings, the worst first, and the forecast of capacity.
+//! `doctor`: prints the problems found in the cluster, most severe first, and a capacity forecast.
 
 use clap::{Args, builder::PossibleValuesParser};
 use kv_client::admin::{
@@ -18,7 +18,7 @@ pub(crate) const EXIT_CODES: &str = "Exit codes: 0 no finding, 10 warnings, 11 a
 /// The arguments of `doctor`.
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// Leave out the findings with these ids, such as backup,zones
+    /// Ignore the findings with these ids, such as backup,zones
     #[arg(long, value_name = "IDS", value_delimiter = ',', value_parser = PossibleValuesParser::new(Finding::IDS))]
     ignore: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! `upgrade` and `node can-stop`: the steps of a rolling restart.
+//! `upgrade` and `node can-stop`: the commands used during a rolling upgrade or restart.
 
 use std::time::{Duration, Instant};
 
@@ -15,23 +15,23 @@ use crate::{
     output::{Format, Output, exit::Exit, progress::report},
 };
 
-/// Time between two looks at the cluster, with `--wait`.
+/// How often `--wait` polls the cluster status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Keep new features and formats off, so that upgraded nodes can be rolled back
+    /// Keep new features and formats disabled, so that upgraded nodes can be rolled back
     Hold,
-    /// Finalize the upgrade; older versions then refuse the data, so there is no rollback
+    /// Finalize the upgrade; older versions can then no longer open the data, so rollback is impossible
     Finish,
 }
 
-/// A node as a person or a script names it.
+/// Identifies a node on the command line, by id or by peer address.
 #[derive(Clone, Debug)]
 pub(crate) enum NodeSelector {
     Id(NodeId),
-    /// By its address for peers, which outlasts a replacement.
+    /// The node's peer address. Unlike the id, the address stays the same when a node is replaced.
     Peer(String),
 }
 
@@ -49,7 +49,8 @@ impl NodeSelector {
         }
     }
 
-    /// Its id. A node shares its address with the one that it replaces for a while, so `counts` may choose.
+    /// Resolves the selector to a node id. A replacement node briefly shares its address with the node it replaces, so
+    /// if several nodes match, only those that satisfy `counts` are considered.
     pub(super) fn find(&self, layout: &Layout, counts: impl Fn(&Node) -> bool) -> Result<NodeId, Exit> {
         let address = match self {
             Self::Id(node) => return Ok(*node),
@@ -79,8 +80,8 @@ pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &O
     report(sentence, true, output)
 }
 
-/// Succeeds once every shard can do without the node. Snapshots only get a warning, or any reader could hold up a
-/// restart for hours.
+/// Checks whether every shard keeps an up-to-date quorum without the given node, polling for up to `wait`. Open
+/// snapshots only cause a warning, since otherwise any reader could block a restart for hours.
 pub(super) async fn can_stop(
     client: &Client,
     named: &NodeSelector,
@@ -100,7 +101,8 @@ pub(super) async fn can_stop(
             continue;
         }
 
-        // The members of a host stop together, and mostly keep parts of the same snapshots.
+        // All nodes of a host stop together, and they mostly hold parts of the same snapshots, so take the maximum
+        // rather than the sum.
         let stopping = detail.layout.members_of(detail.layout.host_of(node));
         let snapshots = stopping.iter().filter_map(|member| detail.nodes.get(member)?.snapshots).max();
         if let Some(count @ 1..) = snapshots {

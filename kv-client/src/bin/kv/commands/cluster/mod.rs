@@ -1,4 +1,4 @@
-//! Commands that show and change the nodes, shards, users and tickets of a cluster.
+//! Commands that inspect and administer a cluster's nodes, shards, users and tickets.
 
 pub(crate) mod config;
 pub(crate) mod doctor;

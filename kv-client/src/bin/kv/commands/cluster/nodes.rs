@@ -1,4 +1,4 @@
-//! `node`: lists the members of the cluster, drains and removes them.
+//! `node`: lists, invites, drains and removes the cluster's nodes.
 
 use std::{
     io::{self, IsTerminal},
@@ -30,69 +30,71 @@ use crate::{
 /// The subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show all nodes: addresses, state, replicas, data, log, free space and version
+    /// List all nodes with their addresses, state, replicas, data size, log size, free space and version
     List {
-        /// Show what the cluster does by itself: nodes that it replaces, and shards that it splits
+        /// Show the automatic changes that the cluster plans: node replacements and shard splits
         #[arg(long)]
         plan: bool,
-        /// Approve these automatic changes; a cluster that was upgraded from 0.1.0 waits for this once
+        /// Approve the planned automatic changes; required once for a cluster that was upgraded from 0.1.0
         #[arg(long, requires = "plan")]
         accept: bool,
-        /// Show a row for each member of a host, and not their sum
+        /// Show one row per member node, instead of one combined row per host
         #[arg(long, conflicts_with = "plan")]
         members: bool,
     },
-    /// Let new nodes on a host join a cluster with TLS, for an hour
+    /// Allow new nodes on a host to join a TLS cluster during the next hour
     Invite {
-        /// The name or IP address in the new node's --peer
+        /// The host name or IP address in the new node's --peer option
         #[arg(required_unless_present = "standing")]
         host: Option<String>,
-        /// Invite until it is cancelled; HOST may have one *, as in '*.kv.example'. Without HOST, list such invitations
+        /// Keep the invitation open until it is cancelled; HOST may contain one *, as in '*.kv.example'. Without HOST,
+        /// list the standing invitations
         #[arg(long)]
         standing: bool,
         /// Cancel a standing invitation
         #[arg(long, requires_all = ["standing", "host"])]
         cancel: bool,
     },
-    /// Check if a node can stop: exit with 0 if every shard keeps an up-to-date majority without it, else with 1
+    /// Check if a node can stop safely: exit with 0 if every shard keeps an up-to-date quorum without it, and with 1
+    /// otherwise
     CanStop {
-        /// The node, as in 2, or its address for peers
+        /// The node's id, such as 2, or its peer address
         #[arg(env = "KV_PEER", value_parser = NodeSelector::parse)]
         node: NodeSelector,
-        /// Wait until it can stop, at most this long, as in 2m
+        /// Wait up to this long, such as 2m, until the node can stop
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
-    /// Move all replicas and leaderships of a node to others; it stays a member
+    /// Move all replicas and leaders off a node; the node remains a cluster member
     Drain {
-        /// The node, as in 2 or n2
+        /// The id of the node to drain, such as 2 or n2
         #[arg(value_parser = typed::node)]
         node: NodeId,
-        /// Wait until it holds no replica, at most this long, as in 10m
+        /// Wait up to this long, such as 10m, until the node holds no replicas
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
-        /// End the draining: the node takes replicas again
+        /// Cancel the drain, so that the node accepts replicas again
         #[arg(long)]
         cancel: bool,
     },
     /// Decommission nodes, alive or dead; their replicas are rebuilt on other nodes first
     Remove {
-        /// The nodes, as in 2 3, or their addresses for peers
+        /// The nodes to remove, by id (such as 2 3) or by peer address
         #[arg(required = true, value_name = "NODE", value_parser = NodeSelector::parse_list)]
         nodes: Vec<Vec<NodeSelector>>,
-        /// Do not ask before shards get fewer replicas
+        /// Do not ask for confirmation if shards will be left with fewer replicas
         #[arg(short, long)]
         yes: bool,
-        /// Cancel the removal: the nodes keep the replicas that they still have, and take others again
+        /// Cancel the removal; the nodes keep their remaining replicas and accept new ones again
         #[arg(long)]
         cancel: bool,
-        /// Wait until they are removed, at most this long, as in 1h30m
+        /// Wait up to this long, such as 1h30m, until the nodes are removed
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
 }
 
-/// Runs a subcommand.
+/// Runs a `kv node` subcommand.
 pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) -> Result<(), Exit> {
     let client = common.connect().await?;
     let admin = client.admin();
@@ -139,14 +141,16 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
     }
 }
 
-/// Takes removals back. A node that is drained or dead, and not being removed, stays as it is.
+/// Cancels the removal of the given nodes. Nodes that are not being removed, such as drained or dead ones, are left
+/// unchanged.
 async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
     let layout = admin.layout().await?;
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
     let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
     let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
 
-    // All are taken back before any is waited for, and before the operation for a stranger fails with its reason.
+    // Cancel all removals before waiting for any of them. Unknown node ids go last, so that the cluster's error for
+    // them doesn't prevent the other cancellations.
     for node in leaving.iter().chain(&strangers) {
         admin.cancel_drain(*node).await.map_err(Exit::Admin)?;
     }
@@ -157,7 +161,8 @@ async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>,
     };
     let done = format!("{nodes_stay} replicas again");
     match leaving.last().filter(|_| wait.is_some()) {
-        // The cluster notes that nodes have their share only when no replica is moved any more.
+        // Waiting for the last node is enough, because the cluster only marks nodes as having their share once no
+        // replica is moving.
         Some(last) => {
             submit(
                 admin.cancel_drain(*last),
@@ -249,7 +254,8 @@ async fn remove(
     submit(removal, wait, told, output).await
 }
 
-/// Asks whether to go on although shards will survive fewer failures.
+/// Asks the user to confirm a node removal that reduces the fault tolerance of some shards. Fails if the user declines,
+/// or if there is no terminal.
 fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
         return Err(Exit::Usage(

@@ -1,5 +1,6 @@
-//! Sentences about the state of a cluster that are no step of a shard's change: the things that it lacks or waits for,
-//! and the next thing that a person can do. Also the pieces of text that several commands share.
+//! Builds the notes shown below the status tables: what the cluster is missing or waiting for, and what the operator
+//! can do next. The progress of individual shard changes is not covered here. Also contains text helpers shared by
+//! several commands.
 
 use kv_client::{
     NodeId, ShardId,
@@ -7,13 +8,13 @@ use kv_client::{
 };
 use kv_core::level::Level;
 
-/// The meta shard, which holds the cluster's map and no keys.
+/// The id of the meta shard, which stores the shard map and no user keys.
 pub(crate) const META: ShardId = ShardId(0);
 
-/// Characters of a commit that are shown: enough to identify it in a repository.
+/// Number of characters of a Git commit hash to display. Enough to identify the commit in a repository.
 const COMMIT_SHOWN: usize = 10;
 
-/// All notes, the gravest first. A healthy cluster at rest has none.
+/// Returns operator notes about the cluster's state, most severe first. A healthy, stable cluster has none.
 pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     let links = layout
         .broken_links
@@ -31,7 +32,8 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     links.chain(upgrade(layout)).chain(of_shards).chain(of_nodes).collect()
 }
 
-/// "can lose now: 1 node, or 1 zone", with the number of shards that miss replicas.
+/// Formats the cluster's current fault tolerance, for example "can lose now: 1 node, 1 zone", followed by the number of
+/// shards with missing replicas, if any.
 pub(crate) fn tolerance(layout: &Layout) -> String {
     let Tolerance { node_failures, zone_failures, zones, shards_missing_replicas: missing, .. } = layout.tolerance;
     let count = |number, what| format::count(number as u64, what);
@@ -45,7 +47,8 @@ pub(crate) fn tolerance(layout: &Layout) -> String {
     text
 }
 
-/// "node 1 is", or "nodes 1, 2 and 3 are"; `None` if there are no nodes.
+/// Formats a list of nodes followed by the singular or plural verb, for example "node 1 is" or "nodes 1, 2 and 3 are".
+/// Returns `None` if the list is empty.
 pub(crate) fn nodes_that(nodes: impl Iterator<Item = NodeId>, one: &str, several: &str) -> Option<String> {
     let numbers: Vec<_> = nodes.map(|node| node.to_string()).collect();
     Some(match numbers.split_last()? {
@@ -54,7 +57,8 @@ pub(crate) fn nodes_that(nodes: impl Iterator<Item = NodeId>, one: &str, several
     })
 }
 
-/// "shard 7 has", or "12 shards and the meta shard have"; `None` if there are no such shards.
+/// Formats the start of a sentence about the shards that match `is_such`, for example "shard 7 has" or "12 shards and
+/// the meta shard have". Returns `None` if no shard matches.
 pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> Option<String> {
     let such: Vec<_> = layout.shards.iter().filter(|shard| is_such(shard)).map(|shard| shard.shard).collect();
     Some(match such.as_slice() {
@@ -67,7 +71,7 @@ pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> 
     })
 }
 
-/// The note about shards that have lost their majority, if there are any.
+/// Returns a note with recovery advice if any shards have lost their quorum.
 pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
     let is_lost = |shard: &Shard| {
         let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
@@ -145,7 +149,8 @@ fn if_too_few_hosts(layout: &Layout) -> String {
     if layout.hosts().len() < 3 { format!("; {} adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
-/// Whether a further member is in a condition that the line of its host does not tell.
+/// Returns whether a node must be reported separately from its host's summary row. That is the case if the node is
+/// unresponsive or accepts no replicas, and the host's first node is in a different state.
 pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
     layout.node(node.host).is_some_and(|first| {
         (node.report.is_err() && first.report.is_ok())
@@ -198,17 +203,18 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
     })
 }
 
-/// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
+/// Formats the replica changes in progress and the operator notes as two paragraphs. Returns an empty string if there
+/// are neither.
 pub(crate) fn in_progress_text(layout: &Layout) -> String {
     paragraph(&layout.sentences()) + &paragraph(&notes(layout))
 }
 
-/// Sentences to go below a table, a line for each.
+/// Formats sentences as a paragraph to append below a table, one per line. Returns an empty string if there are none.
 pub(crate) fn paragraph(sentences: &[String]) -> String {
     if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
 }
 
-/// A version with the beginning of its commit.
+/// Formats a version number, followed by the abbreviated commit hash if known.
 pub(crate) fn version(version: &str, commit: Option<&str>) -> String {
     match commit {
         Some(commit) => format!("{version} ({})", commit.get(..COMMIT_SHOWN).unwrap_or(commit)),

@@ -1,4 +1,4 @@
-//! `shard`: lists the shards, splits them, and moves their replicas and leaderships.
+//! `shard`: lists and splits shards, moves replicas and transfers leadership.
 
 use std::time::Duration;
 
@@ -23,54 +23,54 @@ use crate::{
 /// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShardCommand {
-    /// Show all shards: range of hashes, size, leader, replicas, and what is being changed
+    /// List all shards with their hash range, size, leader, replicas and changes in progress
     List,
     /// Move a replica from one node to another
     Move {
-        /// The shard, as in 7
+        /// The shard id, such as 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// The node that holds the replica now
+        /// The node that currently holds the replica
         #[arg(long, value_name = "NODE", value_parser = typed::node)]
         from: NodeId,
-        /// The node that is to hold it
+        /// The node to move the replica to
         #[arg(long, value_name = "NODE", value_parser = typed::node)]
         to: NodeId,
-        /// Wait until it is moved, at most this long, as in 10m
+        /// Wait up to this long, such as 10m, until the replica has moved
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
-    /// Split a shard in two; reads and writes go on
+    /// Split a shard in two, without interrupting reads and writes
     Split {
-        /// The shard, as in 7
+        /// The shard id, such as 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// Split it even if the cluster's last split was of this shard; without this flag, such a request is taken for
+        /// Split the shard even if it was the one most recently split; without this flag, such a request is treated as
         /// a retry
         #[arg(long)]
         again: bool,
-        /// Split it only if it has never been split, so that a script may run any number of times
+        /// Split the shard only if it has never been split, so that a script can safely be rerun
         #[arg(long, conflicts_with = "again")]
         once: bool,
-        /// Wait until it is split, at most this long, as in 10m
+        /// Wait up to this long, such as 10m, until the split is complete
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
-    /// Hand the leadership to another node with a replica
+    /// Transfer a shard's leadership to another node that holds a replica
     Transfer {
-        /// The shard, as in 7
+        /// The shard id, such as 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// The node that is to lead
+        /// The node that should become the leader
         #[arg(long, value_name = "NODE", value_parser = typed::node)]
         to: NodeId,
-        /// Wait until it leads, at most this long, as in 30s
+        /// Wait up to this long, such as 30s, until the node is the leader
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
 }
 
-/// Runs a subcommand.
+/// Runs a `kv shard` subcommand.
 pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output) -> Result<(), Exit> {
     let admin = common.connect().await?.admin();
     let status_command = "kv shard list";
@@ -142,7 +142,7 @@ fn sentence_name(shard: ShardId) -> String {
 }
 
 fn as_table(layout: &Layout) -> String {
-    // The meta shard comes last, because it holds no keys.
+    // List the meta shard last, because it holds no user keys.
     let (meta, shards): (Vec<_>, Vec<_>) = layout.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| row(shard)).collect();
     table(["SHARD", "ARC", "EPOCH", "DATA", "LEADER", "REPLICAS ON", "TO BE ON", "UNDER WAY"], rows)

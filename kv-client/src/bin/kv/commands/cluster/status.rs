@@ -15,23 +15,23 @@ use crate::{
     output::{Format, Output, bytes, exit::Exit, progress::Display, table},
 };
 
-/// Shows the cluster.
+/// Arguments of `kv status`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// Wait at most this long until every shard has a leader, the needed nodes are ready and up to date, and no restore
-    /// runs
+    /// Wait up to this long until every shard has a leader, all required nodes are ready and caught up, and no restore
+    /// is in progress
     #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
     pub(crate) wait: Option<Duration>,
-    /// Also wait until rebalancing and splits have ended, and the preferred leaders lead
+    /// Also wait until rebalancing and splits have finished, and shards are led by their preferred leaders
     #[arg(long, requires = "wait")]
     pub(crate) settled: bool,
 }
 
-/// Time between two requests, with `--wait`.
+/// How often `--wait` polls the cluster status.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Shows the cluster. With `--wait`, waits until every shard has a leader, all nodes have caught up and no restore keeps the
-/// cluster closed, or until the time is up.
+/// Prints the cluster status. With `--wait`, first waits until every shard has a leader, all nodes have caught up and
+/// no restore is blocking clients, or until the timeout expires.
 pub(crate) async fn run(common: &Common, args: Status, output: &Output) -> Result<(), Exit> {
     let mut display = args.wait.map(|_| Display::new("waiting"));
     let detail = poll(common, &args, display.as_mut()).await;
@@ -65,7 +65,7 @@ pub(crate) async fn run(common: &Common, args: Status, output: &Output) -> Resul
     Ok(())
 }
 
-/// Looks at the cluster until nothing is awaited any more, or the time is up.
+/// Polls the cluster status until all `--wait` conditions are met or the timeout expires, and returns the last status.
 async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
     let began = Instant::now();
     let wait = args.wait.unwrap_or_default();
@@ -89,7 +89,8 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
         let awaited = unmet_conditions(&detail, args.settled).filter(|_| began.elapsed() + POLL_INTERVAL <= wait);
         let Some(awaited) = awaited else { return Ok(detail) };
 
-        // The bar measures against the most steps that were ever left, and stays below 100 % while anything is awaited.
+        // Progress is relative to the highest number of remaining steps seen so far, and stays below 100 % while any
+        // condition is unmet.
         let left = steps_left(&detail, args.settled);
         most = most.max(left);
         tell((100 * (most - left) / most).min(99), awaited);
@@ -97,7 +98,7 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
     }
 }
 
-/// The things that `--wait` still waits for; `None` if it is done.
+/// Describes the conditions that `--wait` is still waiting for, or returns `None` if all are met.
 fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
     if let Some(closed) = restore_notice(layout) {
@@ -127,7 +128,9 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
 }
 
-/// The hosts with members that are about to join. None can while an older node or a hold keeps the level down.
+/// Describes the hosts that run nodes which have yet to join the cluster, or returns `None` if there are none. Such
+/// nodes are ignored while they can't join because an older node or an upgrade hold keeps the cluster's feature level
+/// too low.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
     let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
@@ -138,9 +141,10 @@ fn unjoined(detail: &ClusterDetail) -> Option<String> {
     nodes_that(hosts.map(|(id, _)| *id), "runs", "run").map(|hosts| format!("{hosts} members that have not joined yet"))
 }
 
-/// The changes that `--settled` still waits for; `None` if there are none.
+/// Describes the cluster changes that `--settled` is still waiting for, or returns `None` if there are none.
 fn unsettled(layout: &Layout) -> Option<String> {
-    // A single host is filling until others come. It has settled once it has split, and its members hold about equally much.
+    // In a single-host cluster, nodes stay in the filling state until other hosts join. Such a cluster counts as
+    // settled once its shards are split and spread about evenly across the host's nodes.
     let mut takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas());
     let shards = layout.shards.len().saturating_sub(1);
     let has_split =
@@ -148,7 +152,8 @@ fn unsettled(layout: &Layout) -> Option<String> {
     let share = shards / takers.clone().count().max(1);
     let is_filled = layout.hosts().len() <= 1 && has_split && takers.all(|node| node.replicas >= share);
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
-    // Without another node for it the replica of a dead node stays where it is. A person has requested all others.
+    // If no other node can take a dead node's replica, the replica stays where it is, which counts as settled. Drains
+    // and removals were requested by an operator, so keep waiting for those.
     let is_at_rest = |shard: &Shard| {
         let drains = shard.nodes().into_iter().any(|node| member_state(layout, node) == Some(Standing::Draining));
         shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)
@@ -169,7 +174,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
         });
     }
 
-    // A node that is slow, or whose disk is full, gives its leaderships away.
+    // A node that is slow or has a full disk transfers its leaderships away, so don't wait for it to lead.
     let can_lead = |node: &Node| node.standing.takes_replicas() && node.room_bytes != Some(0) && !node.is_slow;
     let awaits_leader = |shard: &Shard| {
         let preferred = shard.replicas.first().map(|replica| replica.node);
@@ -178,7 +183,8 @@ fn unsettled(layout: &Layout) -> Option<String> {
     shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader than the preferred one"))
 }
 
-/// An estimate of the work that is left, for the bar: elections, and replicas that are to be loaded or moved.
+/// Estimates the remaining work for the progress bar: pending elections, plus replicas that still have to be loaded or
+/// moved.
 fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
     let shards = &detail.status.shards;
     let nodes = &detail.layout.nodes;
@@ -198,7 +204,7 @@ fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
 fn as_table(detail: &ClusterDetail) -> String {
     let status = &detail.status;
     let nodes = status.nodes.iter().map(|node| node_row(detail, node)).collect();
-    // The meta shard comes last, because it holds no keys.
+    // List the meta shard last, because it holds no user keys.
     let (meta, shards): (Vec<_>, Vec<_>) = status.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
     let hosts = detail.layout.hosts().len();
@@ -218,7 +224,7 @@ fn as_table(detail: &ClusterDetail) -> String {
     )
 }
 
-/// Lines on the last backup, and on a restore under way.
+/// Formats the status lines about the last backup and about any restore in progress.
 fn backups(layout: &Layout) -> String {
     let last = layout.last_backup.map(|time| {
         let age = humantime::format_duration(Duration::from_secs(time.elapsed().unwrap_or_default().as_secs()));
@@ -227,7 +233,7 @@ fn backups(layout: &Layout) -> String {
     last.into_iter().chain(restore_notice(layout).map(|closed| format!("\n{closed}"))).collect()
 }
 
-/// The sentence about a restore that keeps the cluster closed, if one does.
+/// Returns a notice for the operator if a restore in progress is blocking client requests.
 fn restore_notice(layout: &Layout) -> Option<String> {
     let id = layout.restoring.as_ref()?;
     Some(format!(

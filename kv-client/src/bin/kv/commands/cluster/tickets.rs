@@ -1,4 +1,4 @@
-//! `kv ticket`: issues, renews and revokes the tickets that a socket server accepts.
+//! `kv ticket`: issues, renews and revokes the access tickets that a WebSocket server accepts.
 
 use std::{ffi::OsStr, time::Duration};
 
@@ -17,22 +17,22 @@ use crate::{
 /// The subcommands of `kv ticket`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TicketCommand {
-    /// Issue a ticket, and print it
+    /// Issue a ticket and print it
     ///
-    /// The cluster stores only the ticket's hash, so the ticket can't be shown again. Repeat an option for several
+    /// The cluster stores only the ticket's hash, so the ticket can't be shown again. Repeat an option to allow several
     /// topics, prefixes or keys.
     Issue(Issue),
-    /// Give a ticket a new time to live; its sockets stay open
+    /// Set a new time to live for a ticket; its WebSocket connections stay open
     Renew {
-        /// The ticket, or - for standard input
+        /// The ticket to renew, or - to read it from standard input
         ticket: String,
-        /// The time to live, counted from now
+        /// The new time to live, counted from now
         #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
         ttl: Duration,
     },
-    /// Revoke a ticket, which closes its sockets
+    /// Revoke a ticket and close its WebSocket connections
     Revoke {
-        /// The ticket, or - for standard input
+        /// The ticket to revoke, or - to read it from standard input
         ticket: String,
     },
 }
@@ -40,35 +40,35 @@ pub(crate) enum TicketCommand {
 /// The arguments of `kv ticket issue`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Issue {
-    /// The holder's name in your application; it need not be a user of the cluster
+    /// The ticket holder's name in your application; it does not have to be a cluster user
     user: String,
-    /// Allow everything that the socket server may do; for backends, and refused from browsers
+    /// Grant all of the WebSocket server's permissions; meant for backends, and rejected if sent from a browser
     #[arg(long, conflicts_with_all = ["subscribe", "publish", "read", "write", "read_keys", "write_keys"])]
     all: bool,
-    /// Allow subscribing to this topic and reading its history; a final * matches any rest of a name
+    /// Allow subscribing to this topic and reading its history; a trailing * matches any suffix
     #[arg(long, value_name = "TOPIC")]
     subscribe: Vec<String>,
-    /// Allow publishing to this topic; a final * matches any rest of a name
+    /// Allow publishing to this topic; a trailing * matches any suffix
     #[arg(long, value_name = "TOPIC")]
     publish: Vec<String>,
     /// Allow reading and watching the keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
-    /// Allow writing the keys with this prefix; that does not include reading
+    /// Allow writing the keys with this prefix; this does not grant read access
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
-    /// Allow reading and watching this one key
+    /// Allow reading and watching exactly this key
     #[arg(long = "read-key", alias = "read-keys", value_name = "KEY")]
     read_keys: Vec<String>,
-    /// Allow writing this one key
+    /// Allow writing exactly this key
     #[arg(long = "write-key", alias = "write-keys", value_name = "KEY")]
     write_keys: Vec<String>,
-    /// The ticket expires after this time; optional only with --all
+    /// How long the ticket is valid; required unless --all is given
     #[arg(long, value_name = "DURATION", value_parser = console::ttl, required_unless_present = "all")]
     ttl: Option<Duration>,
 }
 
-/// Runs a subcommand.
+/// Runs a `kv ticket` subcommand.
 pub(crate) async fn run(common: &Common, command: TicketCommand, output: &Output) -> Result<(), Exit> {
     match command {
         TicketCommand::Issue(wanted) => issue(common, wanted, output).await,
@@ -82,7 +82,8 @@ pub(crate) async fn run(common: &Common, command: TicketCommand, output: &Output
         }
         TicketCommand::Revoke { ticket } => {
             let key = key_of(&ticket)?;
-            // In a cluster that is async by default, a crash could otherwise bring the ticket back.
+            // Force a synchronous delete. In a cluster that defaults to async writes, a crash could otherwise bring the
+            // ticket back.
             let receipt = common.connect().await?.delete(&key).durability(Durability::Sync).await?;
             if receipt.revision == Some(Revision(0)) { Err(absent()) } else { report("revoked", &key, output) }
         }
@@ -120,7 +121,8 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     }
 }
 
-/// A prefix such as `profile/7` is mostly meant as one key.
+/// Warns about `--read` and `--write` prefixes that end in a letter or digit. A prefix such as `profile/7` is usually
+/// meant as a single key, but also matches `profile/71`.
 fn warn_of_open_prefixes(rights: &Rights) {
     for (flag, prefixes) in [("--read", &rights.read), ("--write", &rights.write)] {
         for prefix in prefixes.iter().filter(|prefix| prefix.ends_with(char::is_alphanumeric)) {
@@ -130,7 +132,8 @@ fn warn_of_open_prefixes(rights: &Rights) {
     }
 }
 
-/// The key of the ticket in this argument, or in standard input.
+/// Returns the key under which a ticket is stored. `argument` is the ticket itself, or `-` to read it from standard
+/// input.
 fn key_of(argument: &str) -> Result<String, Exit> {
     let ticket = input::value(Some(OsStr::new(argument)), None)?;
     ticket::key_of(String::from_utf8_lossy(&ticket).trim()).map_err(Exit::Usage)

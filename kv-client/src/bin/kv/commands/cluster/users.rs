@@ -1,6 +1,7 @@
-//! `auth`, `user` and `audit`.
+//! The `auth`, `user` and `audit` commands.
 //!
-//! Only a new token goes to standard output, so that a pipe can take it. The sentences of a change go to standard error.
+//! Commands that change users print only the new token, if any, to standard output, so that it can be piped. Status
+//! messages go to standard error.
 
 use std::{
     ffi::OsString,
@@ -23,12 +24,12 @@ use crate::{
 /// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Enable authentication permanently, and show the token of the first administrator
+    /// Enable authentication permanently, and print the first administrator's token
     Enable {
         /// The administrator's name
         #[arg(long, default_value = "admin", value_name = "NAME")]
         administrator: String,
-        /// Users that stay, as in app,metrics; all others are removed
+        /// Existing users to keep, such as app,metrics; all other users are removed
         #[arg(long, value_name = "NAMES", value_delimiter = ',')]
         keep: Vec<String>,
     },
@@ -39,48 +40,48 @@ pub(crate) enum AuthCommand {
 pub(crate) enum UserCommand {
     /// Show all users with their permissions and limits
     List,
-    /// Add a user, and show its token once
+    /// Add a user and print its token, which is shown only once
     #[command(override_usage = "kv user add [OPTIONS] <NAME> <--read <PREFIX>|--write <PREFIX>|...>")]
     Add(Grant),
-    /// Replace the permissions of a user
+    /// Replace a user's permissions
     #[command(override_usage = "kv user rights [OPTIONS] <NAME> <--read <PREFIX>|--write <PREFIX>|...>")]
     Rights(Grant),
-    /// Remove a user, and end its open calls
+    /// Remove a user and terminate its open requests
     Revoke {
-        /// The user
+        /// The name of the user to remove
         name: String,
     },
-    /// Give a user a new token, and show it once
+    /// Issue a new token for a user and print it; it is shown only once
     Rotate {
-        /// The user
+        /// The name of the user whose token to replace
         name: String,
-        /// How long the present token stays valid; 0 ends it now
+        /// How long the current token remains valid; 0 invalidates it immediately
         #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = typed::waiting_time)]
         overlap: Duration,
     },
-    /// Limit a user at each node; 0 lifts a limit
+    /// Set a user's rate and connection limits, which apply per node; 0 removes a limit
     #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
     #[command(override_usage = "kv user limit [OPTIONS] <NAME> <--operations <NUMBER>|--bytes <SIZE>|...>")]
     Limit {
-        /// The user
+        /// The name of the user to limit
         name: String,
-        /// Operations in a second
+        /// Maximum number of operations per second
         #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         operations: Option<u32>,
-        /// Bytes of keys and values in a second, as in 10MiB
+        /// Maximum bytes of keys and values per second, such as 10MiB
         #[arg(long, group = "limit", value_name = "SIZE", value_parser = typed::size_within(0..=u32::MAX))]
         bytes: Option<u32>,
-        /// Open connections; a client needs up to two
+        /// Maximum number of open connections; each client needs up to two
         #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         connections: Option<u32>,
     },
 }
 
-/// A user with rights.
+/// A user name and the permissions to grant, as passed to `kv user add` and `kv user rights`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("right").required(true).multiple(true))]
 pub(crate) struct Grant {
-    /// The user
+    /// The user's name
     name: String,
     /// Allow reading the keys with this prefix; can be repeated
     #[arg(long, group = "right", value_name = "PREFIX")]
@@ -88,13 +89,13 @@ pub(crate) struct Grant {
     /// Allow reading and writing the keys with this prefix; can be repeated
     #[arg(long, group = "right", value_name = "PREFIX")]
     write: Vec<OsString>,
-    /// Allow reading and writing all keys; with =read, only reading
+    /// Allow reading and writing all keys; --all-keys=read allows only reading
     #[arg(long, group = "right", value_name = "RIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "write")]
     all_keys: Option<KeyPermission>,
-    /// Allow reading the status and the metrics
+    /// Allow reading the cluster status and metrics
     #[arg(long, group = "right")]
     monitor: bool,
-    /// Allow taking backups, which hold all keys and all users
+    /// Allow taking backups, which contain all keys and all users
     #[arg(long, group = "right")]
     backup: bool,
     /// Also allow changing the cluster and its users
@@ -169,7 +170,7 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
     report(&done, None, &changed.map_err(Exit::Users)?, output)
 }
 
-/// Shows the audit events.
+/// Runs `kv audit`, which prints the cluster's audit log.
 pub(crate) async fn audit(common: &Common, output: &Output) -> Result<(), Exit> {
     let acts = common.connect().await?.admin().acts().await.map_err(Exit::Users)?;
     if output.format == Format::Json {

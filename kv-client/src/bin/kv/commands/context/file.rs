@@ -1,6 +1,8 @@
-//! The file of contexts, in TOML. It holds tokens, so only its owner may read it, and no message quotes it.
+//! Reads and writes the TOML file that stores the saved contexts. The file contains tokens, so it must be readable only
+//! by its owner, and error messages never quote its contents.
 //!
-//! The ids of clusters are in a second file beside it, because release 0.1.1 refuses contexts with anything new.
+//! Cluster ids are stored in a second file next to it, because release 0.1.1 rejects a contexts file with unknown
+//! fields.
 
 use std::{
     collections::BTreeMap,
@@ -17,22 +19,23 @@ use tempfile::NamedTempFile;
 
 use crate::output::exit::Exit;
 
-/// Room for thousands of contexts. A longer file is refused.
+/// Maximum size of the contexts file in bytes, enough for thousands of contexts. A larger file is rejected.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// All contexts.
+/// The contents of the contexts file: all saved cluster connections, and which one is current.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Contexts {
-    /// The one that holds if no cluster is named.
+    /// The name of the context to use when a command specifies no cluster.
     pub(super) current: Option<String>,
     pub(super) contexts: BTreeMap<String, Context>,
-    /// By the names of contexts.
+    /// The remembered cluster ids, keyed by context name. They are stored in a separate file.
     #[serde(skip)]
     pub(super) clusters: BTreeMap<String, KnownCluster>,
 }
 
-/// The cluster that has answered for a context. It counts while the context has these endpoints.
+/// The id of the cluster that was found at a context's endpoints. It applies only while the context still has these
+/// endpoints.
 #[derive(Deserialize, Serialize)]
 pub(super) struct KnownCluster {
     pub(super) endpoints: String,
@@ -45,7 +48,7 @@ fn clusters_path(contexts: &Path) -> PathBuf {
     path.into()
 }
 
-/// A cluster, and a user of it.
+/// A saved connection: a cluster's endpoints, and optionally a user's token.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Context {
@@ -53,7 +56,7 @@ pub(super) struct Context {
     pub(super) token: Option<String>,
 }
 
-/// The path of the file; `None` for a process without a home.
+/// Returns the path of the contexts file, or `None` if none of `KV_CONTEXTS`, `XDG_CONFIG_HOME` and `HOME` is set.
 pub(super) fn path() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let settings = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
@@ -62,7 +65,8 @@ pub(super) fn path() -> Option<PathBuf> {
 }
 
 impl Contexts {
-    /// Reads the file. A file that is absent, or in a home that is another user's, has no contexts.
+    /// Loads the saved contexts. Returns an empty set if the file does not exist or can't be reached, for example in
+    /// another user's home directory.
     pub(super) fn read() -> Result<Self, Exit> {
         let Some((path, found)) = path().and_then(|path| fs::metadata(&path).ok().map(|found| (path, found))) else {
             return Ok(Self::default());
@@ -98,12 +102,13 @@ impl Contexts {
         })
     }
 
-    /// Changes the file in one step. Other commands that change it wait meanwhile.
+    /// Applies `change` to the saved contexts, and atomically replaces the file. A lock makes other commands that
+    /// modify the file wait.
     pub(super) fn change(change: impl FnOnce(&mut Self) -> Result<(), Exit>) -> Result<(), Exit> {
         let path = path()
             .ok_or_else(|| Exit::Usage("HOME is not set; name the file of contexts in KV_CONTEXTS".to_owned()))?;
         let failed = |error: io::Error| Exit::Failure(format!("{}: {error}", shown_path(&path)));
-        // A link stays a link.
+        // Resolve symlinks, so that the link's target is replaced and not the link itself.
         let real = fs::canonicalize(&path).or_else(|_| std::path::absolute(&path)).map_err(failed)?;
         let directory = real.parent().ok_or_else(|| failed(ErrorKind::IsADirectory.into()))?;
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
@@ -118,11 +123,12 @@ impl Contexts {
         Self::write(&contexts, directory, &real, old.as_ref()).and_then(|()| lock.sync_all()).map_err(failed)
     }
 
-    /// Writes a file with mode 0600, and with the owner of the `old` file of contexts.
+    /// Atomically writes `contents` as TOML to `path`, with mode 0600. The file gets the same owner as `old`, the
+    /// existing contexts file, if there is one.
     fn write(contents: &impl Serialize, directory: &Path, path: &Path, old: Option<&Metadata>) -> io::Result<()> {
         let mut file = NamedTempFile::new_in(directory)?;
         if let Some(old) = old {
-            // Otherwise a command under sudo would lock the user out of the contexts.
+            // Otherwise, running a command under sudo would lock the user out of their contexts.
             let _only_root_may = fchown(&file, Some(old.uid()), Some(old.gid()));
         }
 
@@ -131,7 +137,7 @@ impl Contexts {
         Ok(file.persist(path).map(drop)?)
     }
 
-    /// The address of a context, with the id of its cluster if that is remembered.
+    /// Returns a context's endpoints, with a `cluster=` parameter appended if the cluster's id is known.
     pub(super) fn address(&self, name: &str, endpoints: &str) -> String {
         let joint = if endpoints.contains('?') { '&' } else { '?' };
         match self.clusters.get(name).filter(|known| known.endpoints == endpoints) {
@@ -140,7 +146,7 @@ impl Contexts {
         }
     }
 
-    /// Takes a context out.
+    /// Removes the named context and returns it. Fails with a usage error if there is no such context.
     pub(super) fn take(&mut self, name: &str) -> Result<Context, Exit> {
         if super::shows_token(name) {
             return Err(super::token_as_argument());

@@ -1,9 +1,9 @@
-//! `context`: clusters and tokens under names, so that nobody types a token on a command line.
+//! `context`: saves cluster addresses and tokens under names, so that tokens never have to appear on a command line.
 //!
-//! Invariant: the token of a context goes only to the endpoints of that context.
+//! Invariant: a context's token is only ever sent to that context's endpoints.
 //!
-//! A context remembers the id of its cluster. Only `context add` and `context use` look it up, so that no other
-//! command writes the file.
+//! A context also remembers its cluster's id. Only `context add` and `context use` look the id up, so that commands
+//! other than `context` never write the file.
 
 mod file;
 
@@ -28,17 +28,17 @@ use crate::{
     },
 };
 
-/// Bytes of standard input that are read for a token.
+/// Maximum number of bytes read from standard input when reading a token.
 const INPUT_BYTES_MAX: u64 = 4_096;
 
 /// The subcommands of `context`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
-    /// Add a context, or replace it; the first one becomes the current one
+    /// Add or replace a context; the first context added becomes the current one
     Add {
-        /// Its name
+        /// A name for the context
         name: String,
-        /// Its nodes and certificates, as for --endpoints
+        /// The cluster's nodes and certificates, in the same format as --endpoints
         address: String,
         /// Read a token from standard input
         #[arg(long)]
@@ -46,19 +46,19 @@ pub(crate) enum ContextCommand {
     },
     /// Show all contexts, without their tokens
     List,
-    /// Make a context the current one
+    /// Switch the current context
     Use {
-        /// Its name
+        /// The name of the context to switch to
         name: String,
     },
-    /// Remove a context with its token
+    /// Remove a context and its saved token
     Remove {
-        /// Its name
+        /// The name of the context to remove
         name: String,
     },
 }
 
-/// Runs a subcommand.
+/// Runs a `kv context` subcommand.
 pub(crate) async fn run(command: ContextCommand, common: &Common, output: &Output) -> Result<(), Exit> {
     match command {
         ContextCommand::List => list(&Contexts::read()?, output),
@@ -89,7 +89,8 @@ pub(crate) async fn run(command: ContextCommand, common: &Common, output: &Outpu
 }
 
 fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
-    // Only the syntax is checked: a token from a pipe is shown once, and must not be lost for a missing file.
+    // Check only the syntax. A piped token is shown only once, and must not be lost just because a certificate file is
+    // missing.
     let _parsed = Client::builder().url(address)?;
     Contexts::change(|all| {
         if token.is_none() && all.contexts.get(name).is_some_and(|known| known.token.is_some()) {
@@ -110,7 +111,8 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Remembers the cluster's id for a context that lacks it, if the cluster answers.
+/// Fetches and saves the cluster id for a context that doesn't have one yet. If the cluster does not respond, only
+/// prints a warning.
 async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
     let mut all = Contexts::read()?;
     let Context { endpoints, token } = all.take(name)?;
@@ -138,8 +140,9 @@ fn has_parameter(address: &str, name: &str) -> bool {
     query.split('&').any(|part| part.trim().split('=').next() == Some(name))
 }
 
-/// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
-/// context. Afterwards `common.endpoints` has no token, and may be shown.
+/// Determines which cluster and token a command uses. Command-line options take precedence over environment variables,
+/// which take precedence over the current context. Afterwards, `common.endpoints` contains no token and is safe to
+/// display.
 pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
     common.context.take_if(|name| pasted::bare(name).is_empty());
     let endpoints = matches.value_source("endpoints");
@@ -153,7 +156,7 @@ pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), E
 
     let name = common.context.take();
     let mut token = None;
-    // `ValueSource` orders a default below a variable, and a variable below the command line.
+    // `ValueSource` is ordered by precedence: default, then environment variable, then command line.
     if named > endpoints || endpoints == Some(ValueSource::DefaultValue) {
         let mut all = Contexts::read()?;
         let name =
@@ -170,7 +173,8 @@ pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), E
     let is_blank = |token: &str| pasted::bare(token).is_empty();
     common.cluster = Some(match (token, variable) {
         (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
-        // The command would run as the user of the context or of the certificate, who often has more rights.
+        // Ignoring the empty variable would run the command as the context's or the certificate's user, who often has
+        // more permissions.
         (saved, Some(given)) if is_blank(&given) && (saved.is_some() || has_parameter(&common.endpoints, "tls")) => {
             return Err(Exit::Usage("KV_TOKEN is empty; set it to a token, or unset it".to_owned()));
         }
@@ -187,7 +191,7 @@ fn without_token(address: &str) -> &str {
     &address[list.rfind('@').map_or(0, |at| at + 1)..]
 }
 
-/// Whether a text has a whole token in it.
+/// Returns whether `text` contains a complete authentication token.
 pub(crate) fn shows_token(text: &str) -> bool {
     text.split("kv_").skip(1).any(|rest| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64)
 }
@@ -196,7 +200,7 @@ fn has_token(address: &str) -> bool {
     without_token(address) != address
 }
 
-/// The end of a command that has a token among its arguments.
+/// Returns the usage error for a token that was passed as a command-line argument.
 pub(crate) fn token_as_argument() -> Exit {
     let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or pipe \
                    it to `kv context add NAME ADDRESS --token-stdin`";
@@ -207,7 +211,7 @@ fn refuse_token(address: &str) -> Result<(), Exit> {
     if has_token(address) { Err(token_as_argument()) } else { Ok(()) }
 }
 
-/// The address with absolute paths, so that it holds in every directory.
+/// Makes the certificate and key paths in a cluster address absolute, so that the address works from any directory.
 fn absolute(address: &str) -> String {
     let Some((list, query)) = address.split_once('?') else { return address.to_owned() };
     let parts = query.split('&').filter_map(|part| part.trim().split_once('=')).map(|(name, file)| {
@@ -232,7 +236,7 @@ fn read_token() -> Result<String, Exit> {
     };
     read.map_err(|error| Exit::Failure(format!("standard input: {error}")))?;
     let text = text::decode(&bytes).unwrap_or_default();
-    // With KV_OUTPUT=json a command prints its token in an object.
+    // With KV_OUTPUT=json, the command that issued the token printed it inside a JSON object.
     let object: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
     match object["token"].as_str().unwrap_or(text.trim()) {
         token if token.starts_with("kv_") && token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.to_owned()),

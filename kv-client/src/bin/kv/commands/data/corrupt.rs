@@ -1,16 +1,17 @@
-//! Damaged inputs for the tests of the parsers. The same text gives the same inputs in every run.
+//! Generates corrupted inputs for parser tests. The inputs for a given text are deterministic.
 
 use fastrand::Rng;
 
-/// Pieces that mean something to a parser or a decoder, divided by `|`.
+/// Byte sequences that are significant to a parser or decoder, separated by `|`. They are spliced into test inputs.
 const PIECES: &[u8] =
     b"\"|'|\\|\\u|\\ud800|\\x|{|}|[|]|,|:|#| |\t|\0|\x1b|-|.|=|null|1e999|99999999999999999999|--ttl|\
     \xff|\xc3|\xc3\xbc|\xef\xbb\xbf|\xc2\xa0|\xe2\x80\xa8|\xf0\x9f\x8f\x94|\r|\n";
 
-/// Inputs for one text.
+/// Number of corrupted inputs generated from each text.
 const INPUTS: usize = 1_500;
 
-/// The text with one of its lines damaged, and the number of that line. The first line and all line ends stay.
+/// Generates variants of `text` with one corrupted line each, along with that line's number. The first line is never
+/// corrupted, and no line breaks are added or removed.
 pub(crate) fn in_one_line(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> {
     let mut rng = Rng::with_seed(1);
     (0..INPUTS).map(move |_| {

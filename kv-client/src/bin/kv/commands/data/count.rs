@@ -1,4 +1,4 @@
-//! `count`: the totals of a range, or of each prefix of the next level.
+//! `count`: prints the totals for a key range, optionally grouped by the next level of prefixes.
 
 use std::{collections::BTreeMap, ffi::OsString};
 
@@ -12,18 +12,18 @@ use crate::{
     output::{self, Format, Output, exit::Exit, json_bytes, json_line, progress, shown},
 };
 
-/// Counts keys.
+/// Arguments of `kv count`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Count {
     #[command(flatten)]
     range: Range,
-    /// Group the keys by their part up to the next separator, as in --by /
+    /// Group keys by their prefix up to the next separator, as in --by /
     #[arg(long, value_name = "SEPARATOR", conflicts_with_all = ["from", "to"])]
     by: Option<OsString>,
-    /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    /// Read consistency: linearizable, stale, or bounded=AGE as in bounded=500ms
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     consistency: Consistency,
-    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    /// Read all keys from one consistent snapshot; this pauses writes for one round trip between the nodes
     #[arg(long)]
     snapshot: bool,
 }
@@ -83,7 +83,7 @@ fn as_json((prefix, totals): (&Bytes, &Totals)) -> serde_json::Value {
         "key_bytes": totals.key_bytes,
         "value_bytes": totals.value_bytes,
         "counters": totals.counters,
-        // Readers of JSON would round or refuse a longer number.
+        // JSON parsers would round or reject a number that does not fit in 64 bits.
         "sum": i64::try_from(totals.sum).map_or_else(|_| json!(totals.sum.to_string()), |sum| json!(sum)),
         "min": totals.min,
         "max": totals.max,

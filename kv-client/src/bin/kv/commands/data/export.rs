@@ -1,4 +1,4 @@
-//! `export`: writes entries as JSON lines, each a [record], in the order of their keys.
+//! `export`: prints entries as JSON lines in key order, one [record] per line.
 
 use std::io::{self, IsTerminal};
 
@@ -12,23 +12,24 @@ use serde_json::json;
 use super::{record, scan::Parts, source};
 use crate::output::{Output, exit::Exit, json_line, progress};
 
-/// Exports keys.
+/// Arguments of `kv export`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
     #[command(flatten)]
     range: Range,
-    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    /// Read all keys from one consistent snapshot; this pauses writes for one round trip between the nodes
     #[arg(long)]
     snapshot: bool,
 }
 
-/// Writes the entries of a range to standard output, whatever the format.
+/// Writes the entries in a key range to standard output as JSON lines, regardless of `--output`.
 pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, output: &Output) -> Result<(), Exit> {
     let keys = range.keys().map_err(Exit::Usage)?;
     source::read(client, snapshot.then(|| keys.clone()), async |source| {
         let ended = write_all(Parts::new(source.scan(keys).stream()), output).await;
 
-        // A pipeline hides the exit code, and a part of a snapshot must not pass for the whole.
+        // A pipeline hides the exit code, so mark the output itself. A partial snapshot must not be mistaken for a
+        // complete one.
         if snapshot && let Err(Exit::Stopped(error, _)) = &ended {
             let mut text = Vec::new();
             json_line(&mut text, &json!({ "incomplete": error.to_string() }));
@@ -40,7 +41,7 @@ pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, outp
 }
 
 async fn write_all(mut parts: Parts, output: &Output) -> Result<(), Exit> {
-    // On one terminal the bar would stand between the lines.
+    // If the entries go to the terminal too, the progress bar would be interleaved with them.
     let bar = if io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::bar("exporting", None) };
     let incomplete =
         |error| Exit::stopped(error, format!("The export is incomplete: it has {}.", counted(bar.position())));

@@ -1,6 +1,7 @@
-//! The local end of a transfer: a file, or `-` for a standard stream.
+//! The local side of a blob transfer: a file, or `-` for standard input or output.
 //!
-//! Other threads read and write, so the client serves its connections and renews its lease while a pipe stalls.
+//! Reads and writes run on blocking threads, so that the client keeps serving its connections and renewing its lease
+//! while a pipe is stalled.
 
 use std::{
     ffi::OsString,
@@ -18,10 +19,10 @@ use tokio::task::spawn_blocking;
 use super::replacement::Replacement;
 use crate::output::{exit::Exit, shown};
 
-/// The input of `blob put`.
+/// The file or standard input that `blob put` uploads.
 pub(super) struct Source {
     file: File,
-    /// `None` for a pipe.
+    /// The input's size in bytes, or `None` if it is not a regular file, for example a pipe.
     pub(super) size: Option<u64>,
     /// The file's name without its directory; `None` for a pipe or a standard stream.
     pub(super) name: Option<OsString>,
@@ -45,7 +46,8 @@ impl Source {
         open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", shown_path(path))))
     }
 
-    /// The bytes in whole pieces, which the client need not copy.
+    /// Streams the input in chunks of exactly one blob piece (except the last), so that the client doesn't have to copy
+    /// them.
     pub(super) fn chunks(self) -> impl Stream<Item = io::Result<Vec<u8>>> {
         stream::try_unfold(Some(self.file), |file| async {
             let Some(file) = file else { return Ok(None) };
@@ -59,7 +61,8 @@ impl Source {
     }
 }
 
-/// The output of `blob get`. A regular file is replaced only when the new one is whole.
+/// The file or standard output that `blob get` writes to. An existing regular file is replaced only once the download
+/// is complete.
 pub(super) struct Sink {
     file: Arc<File>,
     path: PathBuf,
@@ -74,12 +77,14 @@ impl Sink {
     async fn create(path: PathBuf) -> io::Result<Self> {
         let (file, replacement) = match fs::symlink_metadata(&path) {
             _ if is_standard(&path) => (io::stdout().as_fd().try_clone_to_owned()?.into(), None),
-            // A rename would replace the device, the pipe or the link itself. Opening a named pipe waits for its reader.
+            // Write directly, since a rename would replace the device, pipe or symlink itself. Opening a named pipe
+            // blocks until it has a reader.
             Ok(old) if !old.is_file() => {
                 let path = path.clone();
                 (spawn_blocking(move || File::create(path)).await??, None)
             }
-            // On another thread, the temporary file could appear after a signal has ended the command.
+            // Create the temporary file on this thread. On another thread, it could be created after a signal has
+            // already stopped the command.
             old => {
                 let (file, replacement) = Replacement::begin(&path, old.ok())?;
                 (file, Some(replacement))
@@ -92,7 +97,7 @@ impl Sink {
         self.file.is_terminal()
     }
 
-    /// A sentence on the output after a failure.
+    /// Returns a message that tells the user what state the output is in after a failed download.
     pub(super) fn state(&self) -> &'static str {
         if self.replacement.is_some() { "The file is unchanged." } else { "The output is incomplete; discard it." }
     }
@@ -110,7 +115,7 @@ impl Sink {
     }
 }
 
-/// Lines without the control characters that a terminal would obey.
+/// Escapes all control characters except newlines, so that a terminal does not interpret them.
 fn escaped(chunk: &[u8]) -> Bytes {
     chunk.split(|byte| *byte == b'\n').map(shown).collect::<Vec<_>>().join("\n").into()
 }

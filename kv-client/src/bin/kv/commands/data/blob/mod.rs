@@ -25,67 +25,68 @@ use crate::{
     output::{Format, Output, exit::Exit, json_line, progress, shown},
 };
 
-/// `ls` writes at most so many lines at once.
+/// Maximum number of lines that `blob ls` prints in a single write.
 const LINES_PER_WRITE_MAX: usize = 1_000;
 
-/// The commands on blobs.
+/// The subcommands of `kv blob`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BlobCommand {
-    /// Store a file; readers see the old blob until the new one is whole
+    /// Upload a file; readers see the old blob until the upload is complete
     ///
-    /// A pipe has no file name, so its blob keeps a trailing slash, with a warning. -o json also prints the SHA-256, as
-    /// it does for `ls`.
+    /// A pipe has no file name to append, so the blob's name keeps any trailing slash, and kv prints a warning. With -o
+    /// json, the output includes the SHA-256, as it does for `ls`.
     Put {
-        /// The blob; if it ends with a slash, the file's name is added
+        /// The blob to write; if it ends with a slash, the file name is appended
         #[arg(value_name = "BUCKET/NAME", value_parser = target)]
         blob: BlobPath,
-        /// The file, or - for standard input
+        /// The file to upload, or - for standard input
         file: PathBuf,
-        /// Only if the blob is absent
+        /// Write only if the blob does not exist
         #[arg(long, conflicts_with = "if_revision")]
         if_absent: bool,
-        /// Only if the blob is at this revision
+        /// Write only if the blob is at this revision
         #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,
     },
-    /// Fetch a blob
+    /// Download a blob
     ///
-    /// Until all bytes have come, they are in a hidden file .kv-blob-* beside the target. Only SIGKILL or a crash
-    /// leaves that file behind. The target keeps its access control list. Another user's file that you can't write is
-    /// replaced, with a warning. On a terminal, control characters are escaped.
+    /// The data is written to a hidden file .kv-blob-* next to the target until the download is complete. Only SIGKILL
+    /// or a crash leaves that file behind. The target keeps its access control list. If the target belongs to another
+    /// user and you can't write to it, it is replaced, with a warning. On a terminal, control characters are escaped.
     Get {
-        /// The blob
+        /// The blob to download
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
         blob: BlobPath,
-        /// The file, which is replaced once all bytes have come, and keeps its owner and mode; or - for standard output
+        /// The output file, or - for standard output; an existing file is replaced once the download is complete, and
+        /// keeps its owner and mode
         #[arg(default_value = "-")]
         file: PathBuf,
-        /// Only these bytes, counted from 0 and with both ends: 0-99, or 512MiB- for the rest
+        /// Download only this byte range, zero-based and inclusive: 0-99, or 512MiB- to read to the end
         #[arg(long, value_name = "FIRST-LAST", value_parser = range)]
         range: Option<RangeInclusive<u64>>,
     },
-    /// List blobs in byte order
+    /// List blobs, sorted by name in byte order
     Ls {
-        /// The bucket, and the beginning of the names
+        /// The bucket to list, optionally followed by a name prefix
         #[arg(value_name = "BUCKET[/PREFIX]")]
         prefix: String,
     },
-    /// Delete a blob; on a full disk it needs --grace 0
+    /// Delete a blob; if a disk is full, add --grace 0
     Rm {
-        /// The blob
+        /// The blob to delete
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
         blob: BlobPath,
-        /// Only if the blob is at this revision
+        /// Delete only if the blob is at this revision
         #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,
     },
-    /// Delete the pieces of replaced, deleted and abandoned blobs whose grace time is over
+    /// Delete the pieces of replaced, deleted and abandoned blobs whose grace period has expired
     Gc {
-        /// The bucket
+        /// The bucket to garbage-collect
         bucket: String,
         /// Also look for orphaned pieces, which `kv restore --prefix` can leave; on a full disk add --grace 0
         #[arg(long)]
@@ -102,7 +103,7 @@ pub(crate) struct Grace {
     grace: Option<Duration>,
 }
 
-/// A bucket, and a name in it.
+/// The bucket and name of a blob, parsed from `BUCKET/NAME`.
 #[derive(Clone, Debug)]
 pub(crate) struct BlobPath {
     bucket: String,
@@ -116,7 +117,7 @@ fn blob(text: &str) -> Result<BlobPath, &'static str> {
     }
 }
 
-/// The target of a put, which may also be a whole bucket with its slash.
+/// Parses the target of `blob put`: either `BUCKET/NAME`, or just `BUCKET/`.
 fn target(text: &str) -> Result<BlobPath, &'static str> {
     match text.split_once('/') {
         Some((bucket, "")) => Ok(BlobPath { bucket: bucket.to_owned(), name: String::new() }),
@@ -134,7 +135,7 @@ fn range(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
         .ok_or("write the first byte and the last, as in 0-99, or 512MiB- for the rest")
 }
 
-/// Runs a command on blobs.
+/// Runs a `kv blob` subcommand.
 pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) -> Result<(), Exit> {
     let open = async |bucket: &str, Grace { grace }| {
         common.connect().await.map(|client| client.blobs(bucket).grace(grace.unwrap_or(GRACE_DEFAULT)))
@@ -192,7 +193,8 @@ async fn put(
     report(output, &sentence, &as_json(&blob), blob.revision.0)
 }
 
-/// The name of the new blob. As with `cp`, a target that ends with a slash is a folder, in which the file keeps its name.
+/// Determines the name of the blob to write. As with `cp`, a target that ends with a slash is treated as a directory,
+/// and the source file's name is appended.
 async fn name_to_put(
     bucket: &Bucket,
     target: &BlobPath,
@@ -216,7 +218,8 @@ async fn name_to_put(
         }
     };
 
-    // Release 0.1.2 took the name as it was, so a script may mean a blob whose name ends with the slash.
+    // Release 0.1.2 used the name verbatim, so a script may be referring to an existing blob whose name ends with a
+    // slash.
     if !folder.is_empty()
         && let Some(blob) = bucket.head(folder).await.map_err(not_written)?
     {
@@ -232,7 +235,7 @@ async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path
     let absent = || Exit::Status(3, Some("the blob is absent".to_owned()));
     let download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
 
-    // A signal must drop the sink, which removes its temporary file.
+    // Handle signals here so that the sink is dropped, which removes its temporary file.
     let mut signals = lock::listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
     let mut sink = tokio::select! {
         opened = Sink::open(file) => opened?,
@@ -250,7 +253,7 @@ async fn copy(mut download: Download, sink: &mut Sink) -> Result<(), Exit> {
     let bar = (!sink.is_terminal()).then(|| progress::bytes_bar("fetching", Some(download.remaining())));
     while let Some(chunk) = download.next().await {
         let chunk = chunk.map_err(|error| match error.kind() {
-            // The usual advice for this kind is about replicas.
+            // The default advice for `Corrupt` is about replicas, and doesn't apply to a blob.
             ErrorKind::Corrupt => Exit::Failure(format!("{error}\n    {}", sink.state())),
             _ => Exit::stopped(error, sink.state()),
         })?;
@@ -264,7 +267,7 @@ async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit>
     let row =
         |[modified, size, revision, name]: [&str; 4]| format!("{modified:20}  {size:>10}  {revision:>8}  {name}\n");
     let mut header = (output.format == Format::Table).then(|| row(["MODIFIED", "SIZE", "REVISION", "NAME"]));
-    // No request is under way between two parts, so a slow reader lets no deadline pass.
+    // No request is in flight between batches, so a slow consumer of the output can't cause a timeout.
     let mut parts = bucket.list(prefix).chunks(LINES_PER_WRITE_MAX);
     while let Some(part) = parts.next().await {
         let mut text = header.take().unwrap_or_default().into_bytes();

@@ -1,4 +1,5 @@
-//! Replaces a regular file by a new one that is written beside it, and keeps the rights of the old one.
+//! Replaces a regular file with a new one written to the same directory, preserving the old file's owner and
+//! permissions.
 
 use std::{
     fs::{File, Metadata, Permissions},
@@ -11,23 +12,25 @@ use kv_client::text::shown_path;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use tempfile::TempPath;
 
-/// The attribute in which Linux keeps the access control list of a file.
+/// The extended attribute in which Linux stores a file's access control list (ACL).
 const ACCESS_LIST: &str = "system.posix_acl_access";
-/// The longest extended attribute that Linux allows.
+/// Maximum size of an extended attribute on Linux, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
-/// A temporary file that is to take the place of another. Dropping it removes the temporary file.
+/// A temporary file that will replace a target file once it is complete. Dropping this value deletes the temporary
+/// file.
 pub(super) struct Replacement {
     path: PathBuf,
     temporary: TempPath,
-    /// `None` if there is no file yet.
+    /// Metadata of the file being replaced, or `None` if the target does not exist yet.
     old: Option<Metadata>,
 }
 
 impl Replacement {
-    /// Creates the temporary file, and returns it for writing.
+    /// Creates a temporary file next to `path`. Returns the file to write to, and the handle that later moves it into
+    /// place.
     pub(super) fn begin(path: &Path, old: Option<Metadata>) -> io::Result<(File, Self)> {
-        // Until it has the rights of the old file, nobody else may open it.
+        // Keep the file private until it gets the old file's permissions.
         let mode = if old.is_some() { 0o600 } else { 0o666 };
         let mut builder = tempfile::Builder::new();
         builder.prefix(".kv-blob-").permissions(Permissions::from_mode(mode));
@@ -36,10 +39,12 @@ impl Replacement {
         Ok((file, Self { path: path.to_owned(), temporary, old }))
     }
 
-    /// Puts the written file in place.
+    /// Replaces the target with the fully written temporary file, preserving the target's owner and permissions where
+    /// possible.
     pub(super) fn finish(self, new: &File) -> io::Result<()> {
         if let Some(old) = &self.old {
-            // Only root may give a file away. Other users keep the owner by writing into the old file, as `cp` does.
+            // Only root can change a file's owner. Other users preserve the owner by overwriting the old file in place,
+            // as `cp` does.
             let has_owner = copy_owner(new, old);
             if !has_owner && let Ok(target) = File::options().write(true).open(&self.path) {
                 return overwrite(&target, new);
@@ -57,7 +62,8 @@ impl Replacement {
     }
 
     fn copy_permissions(&self, new: &File, old: &Metadata, has_owner: bool) -> io::Result<()> {
-        // With a list, the group bits of a mode are only its mask. Without the list they would give the group new rights.
+        // Copy the ACL first. With an ACL, the mode's group bits are only a mask; without the ACL, they would grant the
+        // group new permissions.
         let mut list = vec![0; ATTRIBUTE_BYTES_MAX];
         match getxattr(&self.path, ACCESS_LIST, &mut list[..]) {
             Ok(length) => fsetxattr(new, ACCESS_LIST, &list[..length], XattrFlags::empty())?,
@@ -66,7 +72,7 @@ impl Replacement {
             }
         }
 
-        // A set-user-id bit must not pass to another owner.
+        // Never carry a setuid bit over to a different owner.
         let mode = old.mode() & if has_owner { 0o7777 } else { 0o777 };
         if let Err(error) = new.set_permissions(Permissions::from_mode(mode))
             && new.metadata()?.mode() & 0o7777 != mode
@@ -77,9 +83,9 @@ impl Replacement {
     }
 }
 
-/// Returns whether the new file now has the owner and the group of the old one.
+/// Tries to give the new file the old file's owner and group. Returns whether it has them now.
 fn copy_owner(new: &File, old: &Metadata) -> bool {
-    // Some file systems refuse even a change to the present owner.
+    // Some file systems reject `fchown` even if the owner would not change.
     let has_it = new.metadata().is_ok_and(|new| new.uid() == old.uid() && new.gid() == old.gid());
     has_it || fchown(new, Some(old.uid()), Some(old.gid())).is_ok()
 }

@@ -1,4 +1,4 @@
-//! The entries of an input, each with the number of its line.
+//! Parses the input of an import into entries, each with its line number.
 
 use std::{io::Read, ops::Range, time::Duration};
 
@@ -13,12 +13,12 @@ use super::{
 };
 use crate::commands::data::record::{self, NO_VALUE, Record};
 
-/// One object of the input.
+/// A key-value pair parsed from the input of an import.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// The line in which it begins.
+    /// The line on which the entry starts.
     pub(super) line: u64,
-    /// The lowest line in which a later entry may begin.
+    /// The first line on which the next entry can start. An import resumes there once this entry is written.
     pub(super) next_line: u64,
     pub(super) key: Bytes,
     pub(super) value: Bytes,
@@ -26,7 +26,8 @@ pub(super) struct Entry {
     pub(super) is_from_etcd: bool,
 }
 
-/// Hands the entries from a line on to `take`, until that returns false.
+/// Parses `input` starting at `from_line`, and calls `take` for each entry until the input ends or `take` returns
+/// `false`.
 pub(super) fn read(
     input: impl Read,
     from_line: u64,
@@ -76,7 +77,7 @@ fn parse(object: &Object) -> Result<Entry, String> {
     Ok(Entry { line: object.line, next_line: object.next_line, key, value, ttl: record.ttl()?, is_from_etcd: false })
 }
 
-/// The cause of an error of the parser, with its place in the input.
+/// Formats a JSON parse error, translating its position within the object to a position in the whole input.
 fn cause(object: &Object, error: &serde_json::Error) -> String {
     let cause = record::cause(error);
     match (error.line().saturating_sub(1) as u64, cause.split_once(": ")) {
@@ -85,8 +86,9 @@ fn cause(object: &Object, error: &serde_json::Error) -> String {
     }
 }
 
-/// The JSON text of an object's `value`, if that is its only value and no string. It is taken as it is written, without the
-/// white space between its parts: a parser would round numbers and sort fields.
+/// Extracts the raw JSON text of an object's `value` field, for values that are not strings. Returns `None` if the
+/// field is missing or `null`, or if the object also has `value64` or `value_hex`. The text is copied verbatim apart
+/// from insignificant whitespace, because parsing it would round numbers and reorder fields.
 fn json_value(object: &str) -> Option<Vec<u8>> {
     let mut at = 0;
     let mut found = None;
@@ -104,7 +106,8 @@ fn json_value(object: &str) -> Option<Vec<u8>> {
     Some(found?.bytes().filter(|byte| quotes.cover(*byte) || !byte.is_ascii_whitespace()).collect())
 }
 
-/// The name or value behind the next `{`, `:` or `,` of a valid object.
+/// Parses the field name or value that follows the `{`, `:` or `,` at offset `at` of a valid JSON object, and returns
+/// it with its byte range.
 fn next_part<T: DeserializeOwned>(object: &str, at: usize) -> Option<(T, Range<usize>)> {
     let rest = object[at..].trim_start().strip_prefix(['{', ':', ','])?.trim_start();
     let mut parts = Deserializer::from_str(rest).into_iter();
@@ -241,7 +244,7 @@ mod tests {
         assert!(refused > 500, "{refused}");
     }
 
-    /// The entries of an input, and how it ends.
+    /// Parses `input`, and returns the entries that were read along with the final result.
     fn outcome(input: impl Read, from_line: u64) -> (Vec<Entry>, Result<(), InputError>) {
         let mut entries = Vec::new();
         let end = read(input, from_line, |entry| {
@@ -251,7 +254,7 @@ mod tests {
         (entries, end)
     }
 
-    /// The text with each kind of line end, in each encoding.
+    /// Returns `text` in every combination of line ending (LF, CR LF, CR) and encoding (UTF-8, UTF-16LE, UTF-16BE).
     fn as_editors_save(text: &str) -> Vec<Vec<u8>> {
         let mut files = Vec::new();
         for end in ["\n", "\r\n", "\r"] {
@@ -310,7 +313,8 @@ mod tests {
         }
     }
 
-    /// The first byte of an input says where a read ends, and at which line the import begins.
+    /// Fuzzes the import parser: any input must either parse or be rejected with a valid line number. The first byte of
+    /// each fuzz input selects where the input is split into two reads, and the line at which the import starts.
     #[test]
     fn any_file_is_read_or_refused_at_a_line() {
         let exported = r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}{"key_hex":"00ff","value64":"","revision":7}"#;
@@ -332,14 +336,14 @@ mod tests {
 
             let Err(InputError { line, cause }) = end else { return format!("{} entries", entries.len()) };
             let lines = 1 + file.iter().filter(|byte| b"\r\n".contains(byte)).count() as u64;
-            // A file that ends before `from_line` is refused at the line after its last.
+            // A file that ends before `from_line` is rejected at the line after its last.
             assert!((1..=lines.max(from_line - 1)).contains(&line), "line {line}: {cause}");
             assert_eq!(cause.lines().count(), 1, "{cause:?}");
             unquoted(&cause)
         });
     }
 
-    /// An export of the entry must import as the same entry.
+    /// Asserts that exporting `entry` and importing the result yields the same key, value and time to live.
     fn check_export(entry: &Entry) {
         let stored = key_entry(entry.key.clone(), entry.value.clone(), Revision(1), entry.ttl);
         let (again, _) = outcome(record::of_entry(&stored).to_string().as_bytes(), 1);
@@ -379,7 +383,7 @@ mod tests {
         }
     }
 
-    /// Stands for a pipe that has nothing more yet.
+    /// Simulates a pipe with no data available yet: any read, which would block on a real pipe, fails.
     struct Stalled;
 
     impl Read for Stalled {

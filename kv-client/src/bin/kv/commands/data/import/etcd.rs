@@ -1,10 +1,12 @@
-//! Reads a dump of etcd: the output of `etcdctl get -w json`, the same answer of etcd's HTTP gateway, or only their `kvs`.
+//! Reads an etcd dump: the output of `etcdctl get -w json`, the equivalent response from etcd's HTTP gateway, or just
+//! the `kvs` array of either.
 //!
-//! A dump lacks two facts, which the user must supply:
+//! A dump is missing two pieces of information, which the user must supply:
 //!
-//! * It has the id of a key's lease, but not the time that is left. Such keys are left out by default.
-//! * It omits empty values, just as `--keys-only` omits all. So keys are held back until one has a value, or a list of keys
-//!   would empty the cluster's values.
+//! * It contains a key's lease id, but not the lease's remaining time. Leased keys are skipped by default.
+//! * It omits empty values, so keys with empty values look just like the output of `--keys-only`. Keys are therefore
+//!   buffered until one with a value appears. Otherwise, importing a list of keys would overwrite the cluster's values
+//!   with empty ones.
 
 use std::{collections::BTreeMap, time::Duration, vec::Drain};
 
@@ -23,28 +25,29 @@ use super::{
 };
 use crate::output::shown;
 
-/// Most memory for keys that are held back. Beyond it, the dump counts as one without values.
+/// Maximum memory, in bytes, for buffering the keys of an etcd dump until the first non-empty value appears. If it is
+/// exceeded, the dump is rejected as having no values.
 const HELD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// So many of the keys that kv can't store are named. The others are only counted.
+/// Maximum number of rejected etcd keys to list by name in the import report. The rest are only counted.
 const NAMED_KEYS_MAX: usize = 20;
-/// A longer key is named by its beginning.
+/// Maximum number of bytes of a key to show in a message. Longer keys are truncated.
 const NAME_BYTES_MAX: usize = 200;
-/// kv keeps its own records under these.
+/// Key prefixes under which kv stores its own records.
 const RESERVED_PREFIXES: [&str; 3] = ["topics/", "blobs/", "tickets/"];
 
-/// The facts that a dump lacks.
+/// Import options that supply the information missing from an etcd dump.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct DumpOptions {
-    /// For keys with a lease in etcd: skip, permanent, or a time to live such as 60s; without it they are left out, and the
-    /// exit code is 4
+    /// How to import keys that have an etcd lease: skip, permanent, or a time to live such as 60s; by default they are
+    /// skipped and the exit code is 4
     #[arg(long, value_name = "CHOICE", value_parser = LeasePolicy::parse)]
     leased: Option<LeasePolicy>,
-    /// Accept a dump of etcd whose values are empty, although it looks like the output of --keys-only
+    /// Accept an etcd dump whose values are all empty, even though it looks like the output of --keys-only
     #[arg(long)]
     empty_values: bool,
 }
 
-/// The treatment of keys with leases.
+/// How an import handles etcd keys that are attached to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeasePolicy {
     Skip,
@@ -63,7 +66,8 @@ impl LeasePolicy {
 }
 
 impl Part {
-    /// Recognizes an object that stands alone by the fields that only etcd writes.
+    /// Identifies a standalone JSON object as part of an etcd dump, by fields that only etcd writes. Returns `None` for
+    /// any other object.
     pub(super) fn of(object: &Object) -> Option<Self> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&object.text).ok()?;
         fields.keys().find_map(|name| match name.as_str() {
@@ -79,7 +83,7 @@ impl Part {
 struct KeyValue {
     key: String,
     value: Option<String>,
-    /// A number, which the gateway puts in quotes.
+    /// The key's lease id. It is a number, but etcd's HTTP gateway encodes it as a string.
     lease: Option<serde_json::Value>,
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
@@ -92,17 +96,17 @@ struct KeyValue {
 #[serde(deny_unknown_fields)]
 struct RangeResponse {
     more: Option<bool>,
-    /// Its elements have come before, as objects of their own.
+    /// Always empty here, because the array's elements were already yielded as separate objects.
     #[serde(rename = "kvs")]
     _kvs: Option<[IgnoredAny; 0]>,
     #[serde(rename = "header")]
     _header: Option<IgnoredAny>,
-    /// It is not compared with the keys, since users filter their dumps.
+    /// etcd's key count. It is not checked against the actual number of keys, since users may filter their dumps.
     #[serde(rename = "count")]
     _count: Option<IgnoredAny>,
 }
 
-/// Turns the objects of a dump into entries, and counts what the user must hear of.
+/// Converts the objects of an etcd dump into entries, and collects the counts and warnings for the final report.
 #[derive(Debug, Default)]
 pub(super) struct Dump {
     options: DumpOptions,
@@ -110,25 +114,26 @@ pub(super) struct Dump {
     held: Vec<Entry>,
     held_bytes: usize,
     is_limited: bool,
-    /// Whether fields were removed from a key, perhaps with its lease.
+    /// Whether any key in the dump had fields stripped from it, possibly including its lease.
     is_stripped: bool,
-    /// Whether an entry of kv's own format has base64 with padding, and whether one has anything but base64.
+    /// Whether an entry in kv's own format has a key or value that ends in base64 padding. If so, and all such entries
+    /// are valid base64 (`has_plain_entry` is false), the input is probably a stripped etcd dump.
     has_padded_entry: bool,
     has_plain_entry: bool,
     leased: u64,
     tagged: u64,
     reserved: u64,
-    /// A sentence for each of the first keys that kv can't store, and the number of further ones.
+    /// Messages for the first few keys that kv can't store. `further_refusals` counts the rest.
     refusals: Vec<String>,
     further_refusals: u64,
 }
 
-/// The facts that an import reports at its end.
+/// The warnings and counts to report when an import finishes.
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    /// The number of keys with a lease.
+    /// Number of imported or skipped keys that had an etcd lease.
     pub(super) leased: u64,
-    /// Sentences on keys that the cluster lacks, although the user has not asked for that.
+    /// Messages about keys that were not imported even though the user did not ask to skip them.
     pub(super) left_out: Vec<String>,
     pub(super) notes: Vec<String>,
 }
@@ -138,7 +143,7 @@ impl Dump {
         Self { options, has_values: options.empty_values, ..Self::default() }
     }
 
-    /// Takes the next object. Returns the entries that may be written now.
+    /// Processes the next object of an etcd dump, and returns the entries that are now ready to be written.
     pub(super) fn take(&mut self, part: Part, object: &Object) -> Result<Drain<'_, Entry>, InputError> {
         let taken = match part {
             Part::KeyValue => parse(object).and_then(|pair| self.take_pair(pair, object)),
@@ -151,7 +156,7 @@ impl Dump {
             cause: format!("column {}: {cause}", object.offset + 1),
         })?;
 
-        // Another dump may follow, which needs values of its own.
+        // The dump ends here. Another one may follow, and must be checked for values separately.
         if matches!(part, Part::RangeResponse) {
             self.check_values()?;
             self.has_values = self.options.empty_values;
@@ -183,7 +188,8 @@ impl Dump {
             }
         }
 
-        // etcd's limits are higher. Nobody can edit a line of a gigabyte, so such a key does not stop the others.
+        // etcd's size limits are higher than kv's. A dump can be a single line of a gigabyte, which nobody can edit, so
+        // skip the key instead of failing the import.
         if let Err(error) = Key::new(key.clone()).and_then(|_| Value::new(value.clone())) {
             self.refuse(&key, error.message());
             return Ok(());
@@ -196,7 +202,8 @@ impl Dump {
         Ok(())
     }
 
-    /// Looks at an entry of kv's own format. A dump with only `key` and `value` has that format, and can't be told apart.
+    /// Records whether an entry in kv's own format looks base64-encoded, since an etcd dump stripped to `key` and
+    /// `value` is indistinguishable from that format. Fails if keys from an earlier dump are still buffered.
     pub(super) fn inspect_native_entry(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
             let texts = [&entry.key, &entry.value];
@@ -204,7 +211,7 @@ impl Dump {
             self.has_padded_entry |= texts.iter().any(|text| text.ends_with(b"="));
         }
 
-        // It must not overtake keys that are held back.
+        // The entry must not be written ahead of keys that are still buffered.
         self.check_values()
     }
 
@@ -218,7 +225,7 @@ impl Dump {
         self.refusals.push(format!("the key \"{name}{ellipsis}\" is left out, since {cause}"));
     }
 
-    /// Fails if keys are still held back.
+    /// Fails if keys are still buffered because the dump has not contained any non-empty value.
     pub(super) fn check_values(&self) -> Result<(), InputError> {
         let Some(first) = self.held.first() else { return Ok(()) };
         let cause = format!(
