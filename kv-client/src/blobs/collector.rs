@@ -1,11 +1,12 @@
-//! Deletes the pieces that belong to no blob.
+//! Garbage-collects the pieces that no longer belong to any blob.
 //!
-//! Once the timer of a registration is gone, a collector takes it one step further. It marks an abandoned upload as garbage, with
-//! a new timer. It deletes the pieces of garbage, and the registration last. So any number of collectors may run at once, and
-//! each may die at any step.
+//! Once a registration's timer has expired, a collector advances the registration by one step. An abandoned upload is
+//! marked as garbage and gets a new timer. For garbage, the collector deletes the pieces first and the registration
+//! last. So any number of collectors can run concurrently, and each can crash at any step.
 //!
-//! A mark is a put, which a full disk refuses. There the collector deletes the registration of an abandoned upload first, since
-//! that stops its writer too, and then the pieces. If the collector dies between the two, only a deep collection finds them.
+//! Marking an upload requires a put, which is rejected if a disk is full. In that case the collector first deletes the
+//! abandoned upload's registration, which also stops its writer, and then the pieces. If the collector crashes in
+//! between, only a deep collection finds those pieces.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -24,35 +25,39 @@ use crate::{
     },
 };
 
-/// A collector has so many deletes under way.
+/// Maximum number of piece deletes that a garbage collection has in flight.
 const CONCURRENT_DELETES_MAX: usize = 64;
-/// A writer looks at so many registrations. Its own commit adds at most one.
+/// Maximum number of upload registrations that a writer checks for garbage after committing a blob. The commit itself
+/// adds at most one.
 const WRITER_REGISTRATIONS_MAX: u64 = 8;
-/// A writer deletes at most so many pieces, and two more for each that it has written.
+/// Base limit on the number of garbage pieces that a writer deletes after committing a blob. The limit grows by two for
+/// each piece that the writer stored.
 const WRITER_PIECES_MAX: u64 = 256;
 
-/// The result of a collection.
+/// Statistics from a garbage collection of a blob bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Collected {
-    /// The pieces that it deleted.
+    /// Number of blob pieces that the collection deleted.
     pub pieces: u64,
-    /// The uploads that it removed completely.
+    /// Number of uploads that the collection removed completely.
     pub uploads: u64,
-    /// The uploads that it left for a later collection, because their lease or their grace time still runs, or a disk is full.
+    /// Number of uploads left for a later collection, because their lease or grace period has not expired, or because a
+    /// disk is full.
     pub waiting: u64,
 }
 
 impl Bucket {
-    /// Deletes all garbage whose [grace](Bucket::grace) is over, and begins the grace of abandoned uploads. Each put does a
-    /// part of this by itself. The collection is safe beside writers, readers and other collections.
+    /// Deletes all garbage whose [grace period](Bucket::grace) has expired, and starts the grace period of abandoned
+    /// uploads. Every put also does some of this work automatically. It is safe to collect concurrently with writers,
+    /// readers and other collections.
     ///
-    /// On a full disk, which can't record a grace, it deletes abandoned uploads at once.
+    /// If a disk is full, a grace period can't be recorded, so abandoned uploads are deleted immediately.
     ///
     /// # Errors
-    /// As [`Client::delete`](crate::Client::delete). Whatever the outcome, it is safe to collect again.
-    /// `Invalid` names a key of the bucket that has a foreign value. If that is the record of an upload, the other garbage
-    /// is deleted first.
+    /// Fails for the same reasons as [`Client::delete`](crate::Client::delete), and is always safe to retry. Returns
+    /// `Invalid`, naming the key, if one of the bucket's keys has an unrecognized value. If that key is an upload's
+    /// record, the remaining garbage is deleted before the error is returned.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),
@@ -65,12 +70,13 @@ impl Bucket {
         }
     }
 
-    /// Deletes all pieces of an upload that is no blob and can't become one.
+    /// Deletes all pieces of an upload. The upload must not be a committed blob, or still be able to become one.
     pub(super) async fn delete_pieces(&self, upload: UploadId) -> Result<()> {
         self.collect_garbage().delete_pieces(upload).await
     }
 
-    /// The share of a writer. It begins at its own random id, so that garbage which is not due yet hides no other for long.
+    /// Collects a bounded amount of garbage after a writer commits a blob. The scan starts at the writer's own random
+    /// upload id, so that garbage that is not due yet can't hide other garbage for long.
     pub(super) async fn collect_some(&self, written: &Blob) {
         let pieces_max = WRITER_PIECES_MAX + 2 * written.size.div_ceil(PIECE_BYTES as u64);
         let mut collect = Collect { pieces_max, ..self.collect_garbage() };
@@ -92,17 +98,19 @@ impl Bucket {
     }
 }
 
-/// A collection of garbage; made by [`Bucket::collect_garbage`].
+/// A request to garbage-collect a bucket, created by [`Bucket::collect_garbage`].
 ///
-/// Each put of a blob also collects the due garbage among 8 uploads. It deletes up to 256 pieces, plus two for each
-/// piece that it wrote.
+/// Every blob put also checks 8 uploads and collects any expired garbage among them. It deletes up to 256 pieces, plus
+/// two for each piece that it wrote.
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct Collect<'a> {
     bucket: Bucket,
     is_deep: bool,
-    /// A mark was refused. No further one is tried, since each refusal takes a whole deadline.
+    /// Whether marking an upload as garbage failed because a disk is full. No more marks are attempted after that,
+    /// since each rejection takes a full deadline.
     is_disk_full: bool,
-    /// The error for the first record that it could not read. It is returned when the other garbage is gone.
+    /// The error for the first record that could not be decoded. It is returned after the remaining garbage has been
+    /// collected.
     foreign: Option<Error>,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
@@ -110,18 +118,20 @@ pub struct Collect<'a> {
 }
 
 impl<'a> Collect<'a> {
-    /// Also collects pieces that no manifest and no registration names, as an interrupted restore can leave them. One deep
-    /// collection begins their grace, and a later one deletes them. It takes one scan, and memory for one id, for each blob.
+    /// Also collects orphaned pieces, which no manifest or upload registration references. An interrupted restore can
+    /// leave such pieces behind. One deep collection starts their grace period, and a later one deletes them. This
+    /// costs one scan and the memory for one id per blob.
     ///
-    /// A writer leaves such pieces too if it sleeps through its lease and the grace time, writes on, and then dies.
+    /// A writer also leaves orphaned pieces if it is suspended for longer than its lease plus the grace period, then
+    /// writes more pieces, and then crashes.
     ///
-    /// On a full disk it deletes such pieces only if the [grace](Bucket::grace) is zero.
+    /// If a disk is full, orphaned pieces are deleted only if the [grace period](Bucket::grace) is zero.
     pub fn deep(mut self) -> Self {
         self.is_deep = true;
         self
     }
 
-    /// Calls `tell` after each piece, with the number that are deleted so far.
+    /// Sets a progress callback, which is called after each deleted piece with the number of pieces deleted so far.
     pub fn on_progress(mut self, tell: impl FnMut(u64) + Send + 'a) -> Self {
         self.on_progress = Box::new(tell);
         self
@@ -130,8 +140,9 @@ impl<'a> Collect<'a> {
     async fn run(mut self) -> Result<Collected> {
         self.bucket.check()?;
 
-        // An upload has its registration before its first piece, and its manifest as soon as the registration is gone. So the
-        // order of these three scans finds one of the two for each upload that is a blob or may become one.
+        // An upload is registered before its first piece is written, and its manifest exists as soon as the
+        // registration is removed. So scanning pieces, then registrations, then manifests finds a registration or a
+        // manifest for every upload that is a blob or may become one.
         let mut unowned = if self.is_deep { uploads_with_pieces(&self.bucket).await? } else { BTreeSet::new() };
         let mut orphans = Vec::new();
         let mut entries = self.bucket.scan(Keys::prefix(self.bucket.registration_key(""))).stream();
@@ -143,7 +154,7 @@ impl<'a> Collect<'a> {
                 continue;
             }
 
-            // A registration that can't be read may be that of a newer client, so it keeps its pieces too.
+            // A registration that can't be decoded may come from a newer client, so it still protects its pieces.
             if let Ok(upload) = self.bucket.upload_of(&entry.key) {
                 unowned.remove(&upload);
             }
@@ -170,7 +181,8 @@ impl<'a> Collect<'a> {
         self.foreign.map_or(Ok(self.done), Err)
     }
 
-    /// Advances a registration. If it or its blob's manifest is foreign, the collection goes on with the others.
+    /// Decodes an upload registration and advances its collection by one step. If the registration or its blob's
+    /// manifest can't be decoded, saves the error for later so that the collection can continue.
     async fn visit(&mut self, entry: &KeyEntry) -> Result<()> {
         let advanced = match self.bucket.registration_of(entry) {
             Ok(registration) => self.advance(registration).await,
@@ -185,7 +197,8 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// Begins the grace of pieces that nothing names, or deletes them if they get none.
+    /// Starts the grace period for an upload whose pieces nothing references, or deletes the pieces immediately if the
+    /// grace period is zero.
     async fn collect_orphan(&mut self, upload: UploadId) -> Result<()> {
         let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
         match self.mark(&mut orphan, Stage::Orphan).await? {
@@ -195,13 +208,14 @@ impl<'a> Collect<'a> {
                 self.delete_pieces(upload).await?;
                 self.done.uploads += 1;
             }
-            // The pieces may be those of a restore whose manifest is still to come.
+            // The pieces may belong to a restore that has not written their manifest yet.
             MarkOutcome::DiskFull => self.done.waiting += 1,
         }
         Ok(())
     }
 
-    /// Takes the next step of a registration, if it is due.
+    /// Advances a registration whose timer has expired: marks an abandoned upload as garbage, or deletes garbage whose
+    /// grace period is over.
     async fn advance(&mut self, mut registration: Registration) -> Result<()> {
         if registration.stage == Stage::Orphan || !self.is_due(&registration).await? {
             return Ok(());
@@ -222,7 +236,8 @@ impl<'a> Collect<'a> {
         }
     }
 
-    /// The restore of a prefix mixes keys of two times, so a manifest may name an upload that is registered.
+    /// Returns whether a live blob's manifest references this registered upload. That can happen because restoring a
+    /// prefix mixes keys from two points in time.
     async fn is_blob(&mut self, registration: &Registration) -> Result<bool> {
         let blob = self.bucket.head(&registration.name).await?;
         Ok(blob.is_some_and(|blob| blob.upload == registration.upload))
@@ -234,7 +249,8 @@ impl<'a> Collect<'a> {
         Ok(!has_timer)
     }
 
-    /// Begins the grace of an upload, unless its writer or another collector was faster.
+    /// Marks an upload with `stage` and starts its grace period, unless its writer or another collector updated the
+    /// registration first.
     async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<MarkOutcome> {
         if self.is_disk_full {
             return Ok(MarkOutcome::DiskFull);
@@ -265,9 +281,10 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Removes an abandoned upload with deletes alone: its registration, and then its pieces.
+    /// Removes an abandoned upload using only deletes, for when a disk is full. Deletes the registration first, and
+    /// then the pieces.
     async fn remove_unmarked(&mut self, registration: &Registration) -> Result<()> {
-        // The share of a writer could end halfway, and leave pieces that nothing names.
+        // A writer's bounded collection could stop halfway, and leave pieces that nothing references.
         if self.pieces_max < u64::MAX {
             return Ok(());
         }
@@ -277,7 +294,7 @@ impl<'a> Collect<'a> {
         match self.bucket.commit(unregister).await {
             Ok(_) => {}
             Err(error) if is_conflict(&error) => return Ok(()),
-            // The deletes of other garbage must go on, since other nodes may still take them.
+            // Continue with the remaining garbage, since other nodes may still accept deletes.
             Err(error) if error.kind() == ErrorKind::DiskFull => {
                 self.done.waiting += 1;
                 return Ok(());
@@ -292,7 +309,7 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Deletes as many pieces of an upload as this collection still may.
+    /// Deletes an upload's pieces, up to this collection's remaining limit.
     async fn delete_pieces(&mut self, upload: UploadId) -> Result<()> {
         let allowed @ 1.. = self.pieces_max.saturating_sub(self.done.pieces) else { return Ok(()) };
         let client = self.bucket.client.clone();
@@ -312,7 +329,8 @@ impl<'a> Collect<'a> {
         Ok(())
     }
 
-    /// Returns whether the registration was still unchanged. Its writer renews it if it may have stored further pieces.
+    /// Deletes an upload's registration if it is unchanged, and returns whether it was deleted. The upload's writer
+    /// rewrites the registration if it may have stored more pieces.
     async fn unregister(&mut self, registration: &Registration) -> Result<bool> {
         match self
             .bucket
@@ -325,11 +343,12 @@ impl<'a> Collect<'a> {
     }
 }
 
-/// The end of an attempt to begin the grace of an upload.
+/// The result of trying to mark an upload as garbage and start its grace period.
 enum MarkOutcome {
-    /// The upload is marked, and has no grace.
+    /// The upload was marked and has no grace period left, so it can be deleted now.
     Due,
-    /// Its grace runs, or its writer or another collector was faster.
+    /// The upload can't be deleted yet: its grace period is running, or its writer or another collector updated it
+    /// first.
     NotDue,
     DiskFull,
 }
@@ -339,14 +358,15 @@ fn needs_deep_collection(error: &Error) -> Error {
     Error::not_applied(error.kind(), format!("{}; {advice}", error.message())).with_outcome(error.outcome())
 }
 
-/// Reads one key of each upload, and leaps over its other pieces.
+/// Returns the ids of all uploads that have pieces in the bucket. Reads one key per upload, and seeks past its
+/// remaining pieces.
 async fn uploads_with_pieces(bucket: &Bucket) -> Result<BTreeSet<UploadId>> {
     let mut uploads = BTreeSet::new();
     let mut keys = Keys::prefix(bucket.pieces_prefix());
     while let Some(piece) = bucket.scan(keys.clone()).keys_only().limit(1).await?.pop() {
         let upload = bucket.upload_of(&piece.key)?;
         uploads.insert(upload);
-        // `0` is the character behind `/`.
+        // `0` is the character after `/`, so this skips all pieces of the upload.
         keys = keys.from(format!("{}{upload}0", bucket.pieces_prefix()));
     }
     Ok(uploads)

@@ -1,4 +1,4 @@
-//! The delete of a blob.
+//! Deletes blobs.
 
 use super::{Bucket, layout::UploadId};
 use crate::{
@@ -10,17 +10,18 @@ use crate::{
 };
 
 impl Bucket {
-    /// Deletes a blob, and returns whether it existed. Its pieces become garbage.
+    /// Deletes a blob, and returns whether it existed. The blob's pieces are garbage-collected later.
     ///
     /// # Errors
-    /// As [`Client::delete`](crate::Client::delete). A full disk can't record a [grace](Bucket::grace) time, so it gives
-    /// `DiskFull` unless the grace is zero. In that case the call itself deletes the pieces.
+    /// Fails for the same reasons as [`Client::delete`](crate::Client::delete). If a disk is full, the [grace
+    /// period](Bucket::grace) can't be recorded, so the call returns `DiskFull` unless the grace period is zero. In
+    /// that case the call deletes the pieces itself.
     pub fn delete(&self, name: impl AsRef<str>) -> DeleteBlob {
         DeleteBlob { bucket: self.clone(), name: name.as_ref().to_owned(), condition: None }
     }
 }
 
-/// The delete of a blob; made by [`Bucket::delete`].
+/// A request to delete a blob, created by [`Bucket::delete`].
 #[derive(Debug)]
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeleteBlob {
@@ -30,7 +31,7 @@ pub struct DeleteBlob {
 }
 
 impl DeleteBlob {
-    /// Deletes only if the blob is at this revision. Otherwise the call fails with `Conflict`.
+    /// Deletes the blob only if it is at this revision. Otherwise the call fails with `Conflict`.
     pub fn if_revision(mut self, revision: Revision) -> Self {
         self.condition = Some(revision);
         self
@@ -50,11 +51,12 @@ impl DeleteBlob {
         Err(Error::not_applied(ErrorKind::DiskFull, message).with_retry_after(refusal.retry_after()))
     }
 
-    /// Deletes the manifest and then the pieces. No registration leads a collector to pieces that this leaves.
+    /// Deletes the blob's manifest and then its pieces, without the puts that a full disk would reject. No garbage
+    /// registration is written, so only a deep collection can find any pieces left behind.
     async fn run_without_puts(&self) -> Result<bool> {
         let bucket = &self.bucket;
 
-        // The timer gives the transaction the second hash tag that backups rely on.
+        // Deleting the timer gives the transaction a second hash tag, which backups rely on.
         let give_up = |change: Transaction, old: UploadId| change.delete(bucket.timer_key(old));
         let (_, old) = bucket.replace_with(&self.name, self.condition, self.change(), give_up).await?;
         let Some(old) = old else { return Ok(false) };

@@ -1,6 +1,6 @@
-//! Reads the pieces of a blob ahead of their reader, and checks them.
+//! Downloads a blob, reading its pieces ahead of the consumer and verifying them.
 //!
-//! Each read is a task. A future that waited for a slow reader to poll it would miss its deadline.
+//! Each read runs as its own task. A plain future would miss its deadline while waiting for a slow consumer to poll it.
 
 use std::{
     collections::VecDeque,
@@ -20,22 +20,22 @@ use crate::model::error::{Error, ErrorKind, Result, shown};
 
 const PIECE: u64 = PIECE_BYTES as u64;
 
-/// The bytes of a blob, as a [`Stream`] of chunks; made by [`Bucket::get`]. It reads at most 16 pieces ahead.
+/// A [`Stream`] of a blob's contents in chunks, created by [`Bucket::get`]. It reads at most 16 pieces ahead.
 ///
-/// An error is its last item. `Conflict` says that the blob was replaced or deleted, and its [grace](Bucket::grace) is over.
-/// `Corrupt` says that another program has changed its keys. A read of the whole blob checks the SHA-256 before it gives out
-/// the last chunk; a read of a part checks only the sizes of the pieces.
+/// The stream ends after the first error. `Conflict` means that the blob was replaced or deleted and its [grace
+/// period](Bucket::grace) has expired. `Corrupt` means that another program modified the blob's keys. A full download
+/// verifies the SHA-256 before yielding the last chunk; a range download verifies only the sizes of the pieces.
 #[must_use = "nothing is read until the stream is"]
 pub struct Download {
     bucket: Bucket,
     blob: Blob,
-    /// The bytes that are not given out yet.
+    /// The byte range of the blob that has not been yielded yet.
     left: Range<u64>,
-    /// The reads of their first pieces.
+    /// The read-ahead tasks for the next pieces, in order.
     reads: VecDeque<JoinHandle<Result<Bytes>>>,
-    /// `None` for a part of the blob.
+    /// The running SHA-256 of the downloaded bytes, or `None` if only part of the blob is being read.
     digest: Option<digest::Context>,
-    /// The error that has ended the stream.
+    /// The error that terminated the stream, if any.
     failure: Option<Error>,
 }
 
@@ -44,13 +44,14 @@ impl Download {
         Self { bucket, left: 0..0, blob, reads: VecDeque::new(), digest: None, failure: None }.range(..)
     }
 
-    /// The blob's description.
+    /// Returns the metadata of the blob being downloaded.
     #[must_use]
     pub fn blob(&self) -> &Blob {
         &self.blob
     }
 
-    /// Reads these bytes of the blob, as far as it has them. It also resumes a download after an error.
+    /// Sets the byte range to download, clamped to the blob's size. This also clears any earlier error, so it can be
+    /// used to resume a failed download.
     pub fn range(mut self, range: impl RangeBounds<u64>) -> Self {
         let start = match range.start_bound() {
             Bound::Included(first) => *first,
@@ -69,21 +70,22 @@ impl Download {
         self
     }
 
-    /// The number of bytes that are not given out yet, also after an error.
+    /// Returns the number of bytes that the download has not yielded yet. The count remains valid after an error.
     #[must_use]
     pub fn remaining(&self) -> u64 {
         self.left.end.saturating_sub(self.left.start)
     }
 
-    /// The next chunk; `None` at the end. No chunk is lost if the future is dropped.
+    /// Returns the next chunk, or `None` when the download is finished. Cancel safe: no chunk is lost if the future is
+    /// dropped.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
         StreamExt::next(self).await
     }
 
-    /// Collects all chunks in memory.
+    /// Reads the rest of the download into memory.
     ///
     /// # Errors
-    /// Those of the stream, also one that an earlier read has returned.
+    /// Returns the stream's error, even if an earlier read already returned it.
     pub async fn bytes(mut self) -> Result<Bytes> {
         let mut all = Vec::new();
         while let Some(chunk) = self.next().await {
@@ -92,7 +94,8 @@ impl Download {
         self.failure.take().map_or(Ok(all.into()), Err)
     }
 
-    /// Gives out the wanted part of the next piece.
+    /// Advances the download past `piece`, and returns the part of it that lies in the requested range. At the end of a
+    /// full download, verifies the SHA-256.
     fn take(&mut self, piece: &Bytes) -> Result<Bytes> {
         let skipped = self.left.start % PIECE;
         let length = (PIECE - skipped).min(self.remaining());
@@ -151,7 +154,7 @@ impl fmt::Debug for Download {
     }
 }
 
-/// Reads a piece, and checks its size.
+/// Reads one piece of a blob, and checks that it has the expected size.
 async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
     let piece = bucket.read(&bucket.piece_key(blob.upload, number)).await?;
     if let Some(piece) = piece.filter(|piece| piece.value.len() as u64 == (blob.size - number * PIECE).min(PIECE)) {

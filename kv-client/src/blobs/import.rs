@@ -1,9 +1,10 @@
-//! Writes the keys of a bucket that come from an export or a backup, so that each blob appears whole or not at all.
+//! Writes a bucket's keys from an export or a backup, so that each blob appears either completely or not at all.
 //!
-//! Pieces are written as they come. The manifests wait until the end, and each is committed only if all its pieces are there.
+//! Pieces are written as they arrive. Manifests are deferred until the end, and each is committed only if all of its
+//! pieces exist.
 //!
-//! The cluster may have registered an upload as garbage since, and a collector may just be deleting its pieces. Such an
-//! upload is imported under another id.
+//! The cluster may have registered an upload as garbage since the export, and a collector may be deleting its pieces
+//! right now. Such an upload is imported under a different id.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,10 +31,10 @@ use crate::{
     },
 };
 
-/// So many manifests are committed at once.
+/// Maximum number of blob manifests that an import commits concurrently.
 const CONCURRENT_COMMITS_MAX: usize = 16;
 
-/// The role of a key in its bucket.
+/// The kind of record that a key in a blob bucket holds.
 pub(crate) enum BlobKey {
     Manifest(Blob),
     Piece(UploadId, u64),
@@ -42,14 +43,15 @@ pub(crate) enum BlobKey {
 }
 
 impl BlobKey {
-    /// The bucket of an entry, and its role there. Applications may have keys of their own below `blobs/`.
+    /// Classifies an entry as a blob record, and returns its bucket name and kind. Returns `None` for any other entry,
+    /// since applications may store their own keys under `blobs/`.
     pub(crate) fn of<'a>(key: &'a [u8], value: &Bytes) -> Option<(&'a str, Self)> {
         let (bucket, rest) = str::from_utf8(key.strip_prefix(BLOBS.as_bytes())?).ok()?.split_once('/')?;
         let role = match rest.split_once('/').filter(|_| is_bucket_name(bucket))? {
             ("o", name) if is_blob_name(name) => Self::Manifest(decode_manifest(name, value.clone(), Revision(0))?),
             ("c", piece) => {
                 let (upload, digits) = piece.split_once('/')?;
-                // A key that ends in `01` or `+1` must not replace the piece 1.
+                // Accept only the canonical form, so that a key ending in `01` or `+1` can't overwrite piece 1.
                 let number = digits.parse().ok().filter(|number: &u64| number.to_string() == digits)?;
                 Self::Piece(UploadId::parse(upload)?, number)
             }
@@ -71,24 +73,24 @@ impl Blob {
     }
 }
 
-/// The end of a blob's import.
+/// The result of importing one blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlobImportOutcome {
-    /// The cluster has the blob now.
+    /// The blob now exists in the cluster.
     Written,
-    /// The cluster has another blob of this name, which was to stay.
+    /// The cluster already has a different blob with this name, and the import was not allowed to overwrite it.
     KeptExisting,
     MissingPieces,
-    /// A client has written or deleted the blob during its import.
+    /// Another client wrote or deleted the blob during the import.
     Changed,
 }
 
-/// The import of the blobs of one bucket.
+/// Imports the blobs of one bucket.
 #[derive(Debug)]
 pub(crate) struct BucketImport {
     bucket: Bucket,
     overwrites: bool,
-    /// The uploads that the cluster had registered when the import began.
+    /// The uploads that were already registered in the cluster when the import started. Loaded on first use.
     registered: OnceCell<BTreeSet<UploadId>>,
     deferred: Mutex<DeferredKeys>,
 }
@@ -96,7 +98,7 @@ pub(crate) struct BucketImport {
 #[derive(Debug, Default)]
 struct DeferredKeys {
     manifests: BTreeMap<String, Blob>,
-    /// The registrations and timers of the source, by their keys, with their uploads.
+    /// The source's upload registrations and timers, by key: the upload id, the value and the time to live.
     upkeep: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
 }
 
@@ -105,7 +107,8 @@ impl BucketImport {
         Self { bucket, overwrites, registered: OnceCell::new(), deferred: Mutex::default() }
     }
 
-    /// Writes a piece, or keeps another key for [`Self::finish`]. Returns whether it has written.
+    /// Imports one key of the bucket. Pieces are written immediately, and all other keys are deferred until
+    /// [`Self::finish`]. Returns whether the key was written.
     pub(crate) async fn put(&self, role: BlobKey, value: Bytes, ttl: Option<Duration>) -> Result<bool> {
         let (key, upload) = match role {
             BlobKey::Piece(upload, number) => {
@@ -130,7 +133,8 @@ impl BucketImport {
         Ok(false)
     }
 
-    /// Commits the manifests. Returns the number of keys that this has written, and the blobs that are left out.
+    /// Commits the deferred manifests, then writes the deferred registrations and timers. Returns the number of keys
+    /// written, and the blobs that had to be skipped.
     pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
         let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.deferred));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
@@ -146,7 +150,7 @@ impl BucketImport {
             }
         }
 
-        // The garbage of the source stays garbage. By their keys, timers come before their registrations.
+        // Garbage in the source remains garbage. Key order ensures that timers are written before their registrations.
         for (key, (upload, value, ttl)) in upkeep {
             if !uploads.contains(&upload) {
                 written += u64::from(self.write(key, value, ttl, false).await?);
@@ -155,7 +159,8 @@ impl BucketImport {
         Ok((written, left_out))
     }
 
-    /// Returns the blob's name, its end, and whether its manifest counts as written.
+    /// Commits a blob's manifest if all of its pieces exist. Returns the blob's name, the outcome, and whether the
+    /// manifest counts as a written key.
     async fn commit(&self, blob: Blob) -> Result<(String, BlobImportOutcome, bool)> {
         let present = self.bucket.head(&blob.name).await?;
         let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
@@ -165,12 +170,12 @@ impl BucketImport {
         if !self.has_all_pieces(&blob).await? {
             return Ok((blob.name, BlobImportOutcome::MissingPieces, false));
         }
-        // To replace a blob by itself would register its pieces as garbage.
+        // Replacing a blob with itself would register its pieces as garbage.
         if is_same {
             return Ok((blob.name, BlobImportOutcome::Written, self.overwrites));
         }
 
-        // A collector registers an upload before it deletes a piece.
+        // A collector registers an upload before deleting any piece, so require that there is no registration.
         let change = Transaction::new()
             .put(self.bucket.manifest_key(&blob.name), blob.manifest())
             .require_absent(self.bucket.registration_key(blob.upload));
@@ -182,7 +187,7 @@ impl BucketImport {
     }
 
     async fn has_all_pieces(&self, blob: &Blob) -> Result<bool> {
-        // The time to live tells whether a key is there, without its value.
+        // Query the time to live, which shows whether the key exists without fetching its value.
         let look = |number| {
             let piece = self.bucket.client.ttl(self.bucket.piece_key(blob.upload, number));
             piece.consistency(Consistency::Linearizable).deadline(self.bucket.deadline()).into_future()
@@ -191,7 +196,8 @@ impl BucketImport {
         looks.try_all(|piece| ready(piece.is_some())).await
     }
 
-    /// The id itself, or one that follows from it if the cluster has registered it. A repeated import finds the same one.
+    /// Returns the id under which to import an upload: its own id or, if the cluster has already registered that id,
+    /// one derived from it. The derivation is deterministic, so a repeated import picks the same id.
     async fn free_id(&self, mut upload: UploadId) -> Result<UploadId> {
         let registered = self.registered.get_or_try_init(|| self.registered_uploads()).await?;
         while registered.contains(&upload) {

@@ -1,14 +1,15 @@
-//! The keys of a bucket, their stored format, and the calls that read and write them.
+//! The key layout and storage format of a blob bucket, and helpers that read and write those keys.
 //!
-//! | key, behind `blobs/BUCKET/` | value |
+//! | key, after `blobs/BUCKET/` | value |
 //! |---|---|
-//! | `o/NAME`, a manifest | version, upload, size, milliseconds since 1970, SHA-256 |
-//! | `c/UPLOAD/N`, a piece | its bytes |
+//! | `o/NAME`, a manifest | version, upload id, size, Unix time in milliseconds, SHA-256 |
+//! | `c/UPLOAD/N`, a piece | the piece's bytes |
 //! | `u/UPLOAD`, a registration | version, [`Stage`], the blob's name |
-//! | `t/UPLOAD`, its timer | empty |
+//! | `t/UPLOAD`, the registration's timer | empty |
 //!
-//! A timer has a time to live, and collectors leave an upload alone while its timer exists. It is the lease of a writer, and
-//! later the grace of garbage. So the clock of no client decides what is deleted.
+//! A timer is a key with a time to live, and collectors don't touch an upload while its timer exists. The timer serves
+//! first as the writer's lease, and later as the grace period for garbage. So deletion never depends on a client's
+//! clock.
 
 use std::{
     fmt,
@@ -30,17 +31,19 @@ use crate::{
 };
 
 const VERSION: u8 = 1;
-/// An upload counts as abandoned when its writer has not renewed its timer for so long.
+/// Duration of an upload's lease. The upload is considered abandoned if its writer does not renew the lease within this
+/// time.
 pub(super) const LEASE: Duration = Duration::from_secs(60);
-/// The end of the year 9999. Libraries for dates panic on later times.
+/// Maximum modification time of a blob, in Unix milliseconds: the end of the year 9999. Date libraries panic on later
+/// times.
 const MODIFIED_MILLIS_MAX: u64 = 253_402_300_799_999;
 
-/// The random id of an upload.
+/// The random id of a blob upload. It is part of the key of each of the upload's pieces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UploadId(pub(super) u128);
 
 impl UploadId {
-    /// Reads it as it stands in a key.
+    /// Parses an upload id as it appears in keys: exactly 32 lowercase hexadecimal digits.
     pub(super) fn parse(digits: &str) -> Option<Self> {
         u128::from_str_radix(digits, 16).ok().map(Self).filter(|upload| upload.to_string() == digits)
     }
@@ -52,18 +55,19 @@ impl fmt::Display for UploadId {
     }
 }
 
-/// The state of an upload that is no blob.
+/// The state of an upload that is not a live blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its writer may still commit it.
+    /// The upload is in progress, and its writer may still commit it.
     Writing = 0,
-    /// No writer can commit it any more.
+    /// The upload was replaced, deleted or abandoned, and can no longer be committed.
     Garbage = 1,
-    /// A deep collection has found its pieces, and neither a manifest nor a registration. Its name is unknown.
+    /// A deep collection found the upload's pieces, but no manifest or registration for them. The blob's name is
+    /// unknown.
     Orphan = 2,
 }
 
-/// The record of an upload that is no blob.
+/// The record that tracks an upload which is not a live blob, because it is either still being written or garbage.
 pub(super) struct Registration {
     pub(super) upload: UploadId,
     pub(super) stage: Stage,
@@ -83,7 +87,7 @@ impl Blob {
     }
 }
 
-/// The blob that a manifest describes.
+/// Decodes a blob's metadata from its manifest. Returns `None` if the manifest is malformed or has an unknown version.
 pub(super) fn decode_manifest(name: &str, manifest: Bytes, revision: Revision) -> Option<Blob> {
     let mut reader = Reader::new(manifest);
     reader.u8().ok().filter(|version| *version == VERSION)?;
@@ -134,13 +138,14 @@ impl Bucket {
         decode().filter(|_| entry.key == self.registration_key(upload)).ok_or_else(|| foreign(&entry.key))
     }
 
-    /// The upload in the key of a piece or a registration.
+    /// Extracts the upload id from the key of a piece or a registration.
     pub(super) fn upload_of(&self, key: &[u8]) -> Result<UploadId> {
         let decode = || UploadId::parse(str::from_utf8(key).ok()?.split('/').nth(3)?);
         decode().ok_or_else(|| foreign(key))
     }
 
-    /// Adds the writes of a registration and its timer.
+    /// Adds writes to a transaction that register an upload in `stage` and set its timer: the lease for an upload in
+    /// progress, and otherwise the grace period.
     pub(super) fn register(&self, to: Transaction, upload: UploadId, stage: Stage, name: &str) -> Transaction {
         let registered = to.put(self.registration_key(upload), [&[VERSION, stage as u8], name.as_bytes()].concat());
         match if stage == Stage::Writing { LEASE } else { self.grace } {
@@ -149,7 +154,8 @@ impl Bucket {
         }
     }
 
-    /// Adds the deletes of a registration, which must be at this revision, and of its timer.
+    /// Adds deletes of an upload's registration and timer to a transaction, on the condition that the registration is
+    /// still at `revision`.
     pub(super) fn unregister(&self, to: Transaction, upload: UploadId, revision: Revision) -> Transaction {
         let key = self.registration_key(upload);
         to.require(&key, revision).delete(&key).delete(self.timer_key(upload))
@@ -163,7 +169,7 @@ impl Bucket {
         self.client.scan(keys).consistency(Consistency::Linearizable).deadline(self.deadline())
     }
 
-    /// Runs a transaction, and returns the revision of its first write.
+    /// Commits a transaction, and returns the revision of its first write.
     pub(super) async fn commit(&self, transaction: Transaction) -> Result<Revision> {
         let committed = self.client.transact(transaction).deadline(self.deadline()).await?;
         Ok(committed.revisions.first().copied().unwrap_or_default())

@@ -1,4 +1,4 @@
-//! Blobs: values of any size, which the client stores as pieces in ordinary keys.
+//! Blobs: values of any size, which the client splits into pieces and stores under ordinary keys.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -10,15 +10,17 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A writer registers an *upload*, stores its pieces, and commits the blob's *manifest*. That commit registers the upload that it
-//! replaces as garbage, which a collector deletes after a *grace time*. [`layout`] has the keys.
+//! A writer registers an *upload*, stores its pieces, and commits the blob's *manifest*. The same commit registers the
+//! replaced blob's upload as garbage, which a collector deletes after a *grace period*. See [`layout`] for the keys.
 //!
 //! Invariants:
-//! * A piece never changes, and no two uploads share an id. So a reader gets the bytes of one blob, or an error.
-//! * A commit requires its registration unchanged, and a collector changes or deletes it before it deletes a piece. So only one
-//!   of them wins.
-//! * Pieces are written and deleted sync. Manifests and registrations change only in transactions with several hash tags, whose
-//!   decisions a backup holds back. So a backup has all pieces of each manifest, even below level 5, where it is not of one moment.
+//! * Pieces are immutable, and upload ids are unique. So a reader gets either the bytes of a single version of a blob,
+//!   or an error.
+//! * A commit requires the upload's registration to be unchanged, and a collector changes or deletes the registration
+//!   before deleting any piece. So only one of the two can succeed.
+//! * Pieces are written and deleted synchronously. Manifests and registrations change only in transactions with several
+//!   hash tags, whose commit decisions a backup delays. So a backup contains all pieces of every manifest, even below
+//!   cluster level 5, where it is not a point-in-time snapshot.
 
 mod collector;
 mod delete;
@@ -63,32 +65,35 @@ use crate::{
     },
 };
 
-/// The size of every piece but a blob's last. It is part of the stored format.
+/// The size in bytes of each piece of a blob, except the last. This value is part of the storage format.
 pub const PIECE_BYTES: usize = 512 * 1024;
-/// The longest name of a blob. A longer one is refused as `Invalid`.
+/// Maximum length of a blob's name, in bytes. Longer names are rejected with `Invalid`.
 pub const NAME_BYTES_MAX: usize = 1_024;
-/// The default of [`Bucket::grace`].
+/// The default grace period before obsolete blob pieces are deleted. See [`Bucket::grace`].
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(15 * 60);
-/// The beginning of the keys of all buckets.
+/// The key prefix under which all blob buckets are stored.
 pub(crate) const BLOBS: &str = "blobs/";
-/// The longest name of a bucket. A longer one is refused as `Invalid`.
+/// Maximum length of a bucket's name, in bytes. Longer names are rejected with `Invalid`.
 const BUCKET_BYTES_MAX: usize = 128;
-/// A transfer has so many pieces under way. The next one begins when one is done.
+/// Maximum number of pieces that an upload or download has in flight. The next piece starts when one completes.
 const CONCURRENT_PIECES_MAX: usize = 16;
-/// Each step has so many times the client's deadline: it queues behind 8 MiB of pieces, and its failure wastes a whole transfer.
+/// The timeout for each step of a blob transfer, as a multiple of the client's deadline. It is generous because a step
+/// can queue behind 8 MiB of pieces, and its failure wastes the whole transfer.
 const DEADLINES_PER_STEP: u32 = 6;
 
 impl Client {
-    /// The bucket of [blobs](self) with this name: 1 to 128 letters, digits, `.`, `_` and `-`. A bucket needs no creation.
+    /// Returns a handle to the [blob](self) bucket with this name, which must consist of 1 to 128 letters, digits, `.`,
+    /// `_` and `-`. Buckets don't need to be created before use.
     pub fn blobs(&self, bucket: impl AsRef<str>) -> Bucket {
         Bucket { client: self.clone(), name: bucket.as_ref().into(), grace: GRACE_DEFAULT }
     }
 }
 
-/// A bucket of blobs; made by [`Client::blobs`]. Its keys begin with `blobs/BUCKET/`.
+/// A handle to a bucket of blobs, created by [`Client::blobs`]. The bucket's keys start with `blobs/BUCKET/`.
 ///
-/// Reads are linearizable and writes sync, whatever the client's defaults are. A transfer has no deadline as a whole; each of its
-/// steps has six times the client's. A call fails as `Invalid` for a wrong name, or a foreign value in one of the bucket's keys.
+/// Reads are linearizable and writes are synchronous, regardless of the client's defaults. A transfer has no overall
+/// deadline; instead, each step gets six times the client's deadline. Calls fail with `Invalid` if a name is invalid,
+/// or if one of the bucket's keys has an unrecognized value.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Bucket {
@@ -97,34 +102,35 @@ pub struct Bucket {
     grace: Duration,
 }
 
-/// The description of a blob.
+/// The metadata of a stored blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blob {
-    /// Its name within the bucket.
+    /// The blob's name within its bucket.
     pub name: String,
-    /// Its size in bytes.
+    /// The blob's size in bytes.
     pub size: u64,
-    /// The SHA-256 of its bytes.
+    /// The SHA-256 hash of the blob's contents.
     pub sha256: [u8; 32],
-    /// The time of its commit, by the writer's clock.
+    /// When the blob was committed, according to the writer's clock.
     pub modified: SystemTime,
-    /// The revision of its commit, for conditions.
+    /// The revision at which the blob was committed, for use in conditional writes and deletes.
     pub revision: Revision,
     upload: UploadId,
 }
 
 impl Bucket {
-    /// Sets how long the pieces stay of a blob that this handle replaces or deletes, so that readers can finish. An abandoned
-    /// upload that it finds stays as long, so that its last pieces can arrive.
+    /// Sets the grace period: how long the pieces of a blob that this handle replaces or deletes are kept, so that
+    /// readers can finish. Abandoned uploads that this handle finds are kept for the same time, so that pieces still in
+    /// flight can arrive.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = grace;
         self
     }
 
-    /// Describes a blob. Returns `None` if it is absent.
+    /// Returns a blob's metadata, or `None` if the blob does not exist.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Fails for the same reasons as [`Client::get`].
     pub async fn head(&self, name: impl AsRef<str>) -> Result<Option<Blob>> {
         let name = name.as_ref();
         self.check()?;
@@ -135,15 +141,15 @@ impl Bucket {
         self.read(&key).await?.map(|entry| self.blob_of(key.as_bytes(), entry.value, entry.revision)).transpose()
     }
 
-    /// Opens a blob for reading. Returns `None` if it is absent.
+    /// Opens a blob for reading. Returns `None` if the blob does not exist.
     ///
     /// # Errors
-    /// As [`Client::get`]. [`Download`] describes the later ones.
+    /// Fails for the same reasons as [`Client::get`]. See [`Download`] for the errors that can occur while reading.
     pub async fn get(&self, name: impl AsRef<str>) -> Result<Option<Download>> {
         Ok(self.head(name).await?.map(|blob| Download::new(self.clone(), blob)))
     }
 
-    /// The blobs whose names begin with a prefix, in byte order, with the promises of [`Client::scan`].
+    /// Lists the blobs whose names start with `prefix`, in byte order, with the same guarantees as [`Client::scan`].
     pub fn list(&self, prefix: impl AsRef<str>) -> BoxStream<'static, Result<Blob>> {
         self.list_from(prefix.as_ref(), "")
     }
@@ -174,7 +180,8 @@ impl Bucket {
         self.client.backend.deadline().saturating_mul(DEADLINES_PER_STEP)
     }
 
-    /// The present blob, if it has the revision that the caller requires.
+    /// Returns a blob's current metadata. Fails with `Conflict` if `condition` is set and does not match the blob's
+    /// revision.
     async fn head_if(&self, name: &str, condition: Option<Revision>) -> Result<Option<Blob>> {
         let blob = self.head(name).await?;
         let current = blob.as_ref().map(|blob| blob.revision);
@@ -188,13 +195,16 @@ impl Bucket {
             .with_key(self.manifest_key(name).as_bytes()))
     }
 
-    /// Commits `change`, whose first write is that of the manifest, and registers the blob that it replaces as garbage.
+    /// Commits `change`, and registers the replaced blob's upload as garbage in the same transaction. The first write
+    /// in `change` must be to the blob's manifest.
     async fn replace(&self, name: &str, condition: Option<Revision>, change: Transaction) -> Result<Revision> {
         let register = |change, old| self.register(change, old, Stage::Garbage, name);
         self.replace_with(name, condition, change, register).await.map(|(revision, _)| revision)
     }
 
-    /// Commits `change` with the writes that `give_up` adds for the upload of the old blob. Also returns that upload.
+    /// Commits `change` to a blob's manifest, along with the writes that `give_up` adds to dispose of the old blob's
+    /// upload. Retries if another writer changes the blob concurrently. Returns the new revision and the old upload's
+    /// id, if any.
     async fn replace_with(
         &self,
         name: &str,
@@ -226,7 +236,7 @@ impl Bucket {
     }
 }
 
-/// A callback that gets the amount done so far.
+/// A progress callback, which receives the amount of work completed so far.
 type OnProgress<'a> = Box<dyn FnMut(u64) + Send + 'a>;
 
 fn is_blob_name(name: &str) -> bool {

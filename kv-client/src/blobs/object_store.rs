@@ -1,6 +1,7 @@
-//! A [`Bucket`] as an [`ObjectStore`]. A path is the name of a blob, and an ETag its revision.
+//! Implements [`ObjectStore`] for a [`Bucket`]. An object's path is the blob's name, and its ETag is the blob's
+//! revision.
 //!
-//! A copy reads and writes all bytes, because each piece belongs to one blob.
+//! A copy reads and rewrites all data, because blobs can't share pieces.
 
 use std::{fmt, iter, ops::Range};
 
@@ -22,11 +23,13 @@ use crate::model::{
     types::Revision,
 };
 
-/// A stream of deletes has so many under way.
+/// Maximum number of blob deletes that `delete_stream` has in flight.
 const CONCURRENT_DELETES_MAX: usize = 16;
-/// A listing with a delimiter reads so many blobs of one directory. Then a new scan leaps behind the directory.
+/// Maximum number of blobs that `list_with_delimiter` reads from one subdirectory before it starts a new scan to skip
+/// the rest of that subdirectory.
 const SKIPPED_BLOBS_MAX: usize = 1_000;
-/// A get of more bytes first reads [`SAMPLES`] random pieces.
+/// Maximum size of a get, in bytes, for which the size in the manifest is trusted. A larger get first checks that
+/// [`SAMPLES`] random pieces exist.
 const TRUSTED_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const SAMPLES: usize = 4;
 
@@ -36,11 +39,12 @@ impl fmt::Display for Bucket {
     }
 }
 
-/// The bucket's own `put`, `get`, `head`, `list` and `delete` hide those of the trait, so use it as a `dyn ObjectStore`.
-/// It refuses attributes and versions, and ignores tags. `MultipartStore` and `PaginatedListStore` are not supported.
+/// Lets a bucket be used as an object store. The bucket's inherent `put`, `get`, `head`, `list` and `delete` methods
+/// shadow the trait's, so use it as a `dyn ObjectStore`. Attributes and versions are rejected, and tags are ignored.
+/// `MultipartStore` and `PaginatedListStore` are not supported.
 ///
-/// The ETag is the revision. A copy moves all bytes through the client, and a rename is not atomic. A listing fails if a
-/// blob's name is not a valid `Path`, such as `a//b`.
+/// An object's ETag is the blob's revision. A copy transfers all data through the client, and a rename is not atomic. A
+/// listing fails if a blob's name is not a valid `Path`, such as `a//b`.
 #[async_trait]
 impl ObjectStore for Bucket {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
@@ -107,7 +111,7 @@ impl ObjectStore for Bucket {
                 common_prefixes.push(child);
                 passed = 1;
             } else if passed == SKIPPED_BLOBS_MAX {
-                // `0` is the character behind `/`.
+                // `0` is the character after `/`, so this skips the rest of the directory.
                 listing = self.objects(prefix, &format!("{child}0"));
             }
         }
@@ -133,13 +137,14 @@ impl Bucket {
     }
 
     async fn open(&self, path: &Path) -> Result<Download> {
-        // Callers ask for the root to learn whether it is a file.
+        // Callers request the root path to find out whether it is a file.
         let download = if path.as_ref().is_empty() { None } else { self.get(path).await.map_err(failed(path))? };
         download.ok_or_else(|| Error::NotFound { path: path.to_string(), source: "the blob is absent".into() })
     }
 
-    /// `GetResult::bytes` allocates the whole range at once, so a manifest with a forged size would abort the process.
-    /// Such a blob lacks nearly all of its pieces.
+    /// Before a large read, checks that a few random pieces in `range` exist. `GetResult::bytes` allocates the whole
+    /// range up front, so a manifest with a forged size would abort the process. Such a blob is missing nearly all of
+    /// its pieces, so sampling detects it.
     async fn check_size(&self, blob: &Blob, range: &Range<u64>) -> error::Result<()> {
         if range.end - range.start > TRUSTED_BYTES_MAX {
             for _ in 0..SAMPLES {
@@ -168,7 +173,7 @@ impl Bucket {
                 _ => return Err(unmet("the update has no ETag of this store".into())),
             },
         };
-        // The source of a copy can fail with a conflict too.
+        // Check the key of a conflict, because reading the source of a copy can also fail with one.
         let key = self.manifest_key(path.as_ref());
         match put.await {
             Err(error) if is_conflict(&error) && error.key() == Some(key.as_bytes()) => Err(unmet(error.into())),
@@ -179,14 +184,15 @@ impl Bucket {
 
 #[derive(Debug)]
 struct Multipart {
-    /// `None` once it is completed or aborted.
+    /// The upload in progress, or `None` once it has been completed or aborted.
     upload: Option<Upload>,
     path: Path,
 }
 
 #[async_trait]
 impl MultipartUpload for Multipart {
-    /// The call itself cuts the pieces, so parts of any size may finish in any order.
+    /// Adds a part to the upload. The part is split into pieces before this call returns, so parts can have any size
+    /// and can finish in any order.
     fn put_part(&mut self, part: PutPayload) -> UploadPart {
         let Some(upload) = &mut self.upload else { return Box::pin(ready(Err(ended()))) };
         let mut writes = Vec::new();
@@ -206,14 +212,15 @@ impl MultipartUpload for Multipart {
         self.upload.take().ok_or_else(ended)?.commit(None).await.map(written).map_err(failed(&self.path))
     }
 
-    /// `WriteMultipart` aborts after a failed completion, and an error here would hide that one's.
+    /// Aborts the upload, or does nothing if `complete` or `abort` was already called. `WriteMultipart` aborts after a
+    /// failed completion, and an error here would mask the completion's error.
     async fn abort(&mut self) -> Result<()> {
         let Some(upload) = self.upload.take() else { return Ok(()) };
         upload.abort().await.map_err(failed(&self.path))
     }
 }
 
-/// The beginning of all names below a path.
+/// Returns the prefix of all blob names under `path`: the path with a trailing slash, or an empty string for the root.
 fn directory(path: Option<&Path>) -> String {
     path.filter(|path| !path.as_ref().is_empty()).map_or_else(String::new, |path| format!("{path}/"))
 }
@@ -239,7 +246,8 @@ fn written(blob: Blob) -> PutResult {
     PutResult { e_tag: Some(blob.revision.to_string()), version: None, extensions: Extensions::new() }
 }
 
-/// Converts the client's errors. Each stays the source of the new one, with its kind and outcome.
+/// Returns a function that converts a client error into an `object_store` error. The original error, with its kind and
+/// outcome, is kept as the source.
 fn failed(path: &Path) -> impl Fn(error::Error) -> Error + use<> {
     let path = path.to_string();
     move |error| match error.kind() {

@@ -1,4 +1,4 @@
-//! The put of a blob: reads a source, and keeps a bounded number of its pieces under way.
+//! Writes blobs by reading from a source, with a bounded number of piece writes in flight.
 
 use std::fmt;
 
@@ -14,18 +14,20 @@ use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, OnProgress, PIECE_BYTES, invali
 use crate::model::{error::Result, types::Revision, value::IntoValue};
 
 impl Bucket {
-    /// Writes a blob. Readers see the old one until the new one is whole. Of concurrent writers, the last to finish wins.
+    /// Writes a blob. Readers see the old blob until the new one is complete. If several writers race, the last to
+    /// finish wins.
     ///
     /// # Errors
-    /// As [`Client::put`](crate::Client::put). After an unknown outcome, compare [`Blob::sha256`].
+    /// Fails for the same reasons as [`Client::put`](crate::Client::put). If the outcome is unknown, compare
+    /// [`Blob::sha256`] to find out whether the write succeeded.
     pub fn put(&self, name: impl AsRef<str>, value: impl IntoValue) -> PutBlob<'static> {
         self.put_chunks(name.as_ref(), stream::iter([Ok(value.into())]).boxed())
     }
 
-    /// Writes a blob from chunks of any size. It holds one chunk and 16 pieces at a time.
+    /// Writes a blob from a stream of chunks of any size. At most one chunk and 16 pieces are held in memory at a time.
     ///
     /// # Errors
-    /// `Invalid` if the stream gives an error; otherwise as [`Bucket::put`].
+    /// Returns `Invalid` if the stream yields an error. Otherwise fails for the same reasons as [`Bucket::put`].
     pub fn put_stream<'a, Chunk: IntoValue, E: fmt::Display>(
         &self,
         name: impl AsRef<str>,
@@ -40,7 +42,7 @@ impl Bucket {
     /// Writes a blob from a reader, such as a `tokio::fs::File`.
     ///
     /// # Errors
-    /// As [`Bucket::put_stream`].
+    /// Fails for the same reasons as [`Bucket::put_stream`].
     pub fn put_reader<'a>(&self, name: impl AsRef<str>, reader: impl AsyncRead + Send + 'a) -> PutBlob<'a> {
         let chunks = stream::try_unfold(Box::pin(reader), |mut reader| async move {
             let mut chunk = BytesMut::with_capacity(PIECE_BYTES);
@@ -54,10 +56,10 @@ impl Bucket {
     }
 }
 
-/// The put of a blob; made by [`Bucket::put`], [`Bucket::put_stream`] and [`Bucket::put_reader`].
+/// A request to write a blob, created by [`Bucket::put`], [`Bucket::put_stream`] or [`Bucket::put_reader`].
 ///
-/// Beside its pieces, a put costs two transactions and up to two scans. Only its final commit can have an unknown
-/// outcome.
+/// In addition to writing the pieces, a put costs two transactions and up to two scans. Only the final commit can have
+/// an unknown outcome.
 #[must_use = "nothing is written until it is awaited"]
 pub struct PutBlob<'a> {
     bucket: Bucket,
@@ -68,19 +70,19 @@ pub struct PutBlob<'a> {
 }
 
 impl<'a> PutBlob<'a> {
-    /// Writes only if the blob is at this revision, both before the upload and at its commit; 0 stands for an absent blob.
-    /// Otherwise the call fails with `Conflict`.
+    /// Writes the blob only if it is currently at this revision, where 0 means that it must not exist. The condition is
+    /// checked both before the upload and at commit. If it does not hold, the call fails with `Conflict`.
     pub fn if_revision(mut self, revision: Revision) -> Self {
         self.condition = Some(revision);
         self
     }
 
-    /// Writes only if the blob is absent. Otherwise the call fails with `Conflict`.
+    /// Writes the blob only if it does not exist yet. Otherwise the call fails with `Conflict`.
     pub fn if_absent(self) -> Self {
         self.if_revision(Revision(0))
     }
 
-    /// Calls `tell` after each piece, with the bytes that are stored so far.
+    /// Sets a progress callback, which is called after each stored piece with the number of bytes stored so far.
     pub fn on_progress(mut self, tell: impl FnMut(u64) + Send + 'a) -> Self {
         self.on_progress = Box::new(tell);
         self
@@ -99,7 +101,8 @@ impl<'a> PutBlob<'a> {
                 writes.push(write);
             }
 
-            // With room for a write, the chunk is used up. The writes go on while the source is silent.
+            // If there is capacity for another write, the current chunk is exhausted. Writes keep making progress while
+            // the source is stalled.
             let wants_chunk = has_more && writes.len() < CONCURRENT_PIECES_MAX;
             tokio::select! {
                 biased;

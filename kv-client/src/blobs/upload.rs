@@ -1,6 +1,7 @@
-//! One upload: its registration, its lease, its pieces and its commit.
+//! The lifecycle of a single blob upload: registration, lease renewal, piece writes and commit.
 //!
-//! Invariant: only the commit changes the blob. So every earlier failure is `NotApplied`, even if a piece may have been written.
+//! Invariant: only the commit changes the blob. So every earlier failure is `NotApplied`, even if a piece may have been
+//! written.
 
 use std::{
     fmt,
@@ -27,18 +28,19 @@ use crate::{
     },
 };
 
-/// The write of a piece, which returns its size.
+/// A future that writes one piece of a blob, and resolves to the piece's size in bytes.
 pub(super) type PieceWrite = Call<Result<u64>>;
 
-/// A registered upload. Dropping it ends the renewals, which leaves it to a collector.
+/// A registered blob upload in progress. Dropping it stops the lease renewals, which leaves the upload to be
+/// garbage-collected.
 pub(super) struct Upload {
     bucket: Bucket,
     name: String,
     id: UploadId,
     registered: Revision,
-    /// The task ends when a collector has taken the upload.
+    /// The task that renews the upload's lease. It exits if a garbage collector has claimed the upload.
     renewals: JoinHandle<()>,
-    /// The beginning of the next piece.
+    /// Buffered bytes that don't fill a whole piece yet.
     rest: Vec<u8>,
     digest: digest::Context,
     cut_bytes: u64,
@@ -46,7 +48,8 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Registers an upload, unless its name or its condition already rules the commit out.
+    /// Registers a new upload and starts renewing its lease. Fails early if the name is invalid or `condition` already
+    /// does not hold.
     pub(super) async fn begin(bucket: &Bucket, name: &str, condition: Option<Revision>) -> Result<Self> {
         bucket.head_if(name, condition).await?;
         let random = rand::generate(&rand::SystemRandom::new())
@@ -67,7 +70,8 @@ impl Upload {
         })
     }
 
-    /// Takes bytes from `chunk` until a piece is full. Returns `None` if the chunk is used up before that.
+    /// Takes bytes from `chunk` until a piece is full, and returns the future that writes the piece. Returns `None` if
+    /// `chunk` runs out first, and buffers its bytes for the next call.
     pub(super) fn cut(&mut self, chunk: &mut Bytes) -> Option<PieceWrite> {
         let taken = chunk.split_to(chunk.len().min(PIECE_BYTES - self.rest.len()));
         if taken.len() == PIECE_BYTES {
@@ -77,7 +81,8 @@ impl Upload {
         if self.rest.len() == PIECE_BYTES { self.cut_rest() } else { None }
     }
 
-    /// Makes a piece of the bytes that are left, if any are.
+    /// Turns the buffered bytes into a piece, and returns the future that writes it. Returns `None` if no bytes are
+    /// buffered.
     pub(super) fn cut_rest(&mut self) -> Option<PieceWrite> {
         let rest = std::mem::take(&mut self.rest);
         (!rest.is_empty()).then(|| self.write(rest.into()))
@@ -101,7 +106,7 @@ impl Upload {
         })
     }
 
-    /// Makes the upload the blob, and then collects some garbage.
+    /// Commits the upload as the blob's new contents, and then collects a bounded amount of the bucket's garbage.
     pub(super) async fn commit(mut self, condition: Option<Revision>) -> Result<Blob> {
         let committed = self.write_manifest(condition).await;
         self.renewals.abort();
@@ -143,7 +148,8 @@ impl Upload {
         }
     }
 
-    /// Ends the upload after an error. After a commit of unknown outcome it may be the blob, so only the lease ends.
+    /// Cleans up the upload after `error`. If the commit's outcome is unknown, the upload may now be the live blob, so
+    /// only the lease renewals are stopped.
     pub(super) async fn fail(self, error: &Error) {
         if error.outcome() != Outcome::NotApplied {
             return;
@@ -155,8 +161,8 @@ impl Upload {
         }
     }
 
-    /// Registers the upload as garbage. The write has no condition: a writer that was paused for long may have stored
-    /// pieces after a collector removed the registration.
+    /// Aborts the upload by registering it as garbage. The write is unconditional, because a writer that was suspended
+    /// for a long time may have stored pieces after a collector removed the registration.
     pub(super) async fn abort(self) -> Result<()> {
         self.renewals.abort();
         let garbage = self.bucket.register(Transaction::new(), self.id, Stage::Garbage, &self.name);
@@ -166,8 +172,8 @@ impl Upload {
         }
     }
 
-    /// Deletes the pieces at once, which a full disk allows. The registration stays, so that a collector finds any piece that
-    /// was still under way.
+    /// Deletes the upload's pieces immediately, which works even if a disk is full. The registration is kept, so that a
+    /// collector later finds any piece whose write was still in flight.
     async fn free_space(self) -> Result<()> {
         self.renewals.abort();
         self.bucket.delete_pieces(self.id).await
@@ -186,7 +192,8 @@ impl fmt::Debug for Upload {
     }
 }
 
-/// Writes the timer anew while the registration is unchanged. So an upload survives any outage during which no collector comes.
+/// Periodically renews an upload's lease, for as long as its registration is unchanged. Each renewal recreates the
+/// timer key, so an upload survives an outage of any length unless a collector claims it in the meantime.
 async fn renew(bucket: Bucket, id: UploadId, registered: Revision) {
     let renewal = Transaction::new()
         .put_with_ttl(bucket.timer_key(id), "", LEASE)

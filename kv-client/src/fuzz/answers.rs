@@ -1,4 +1,5 @@
-//! A node's answers. Each input is read as the answer to every kind of request, and as a map.
+//! Fuzzes the decoding of node responses. Each input is decoded as the response to every kind of request, and as a
+//! shard map.
 
 use bytes::Bytes;
 use kv_core::{

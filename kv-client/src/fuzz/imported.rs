@@ -1,6 +1,7 @@
-//! The keys of a topic and a blob, as an import or a restore brings them, and as the client reads them afterwards.
+//! Fuzzes importing or restoring the keys of a topic and a blob, and reading them back through the client.
 //!
-//! An input replaces one entry of a true export. Its first byte chooses the entry, and whether the rest is its key or its value.
+//! Each input mutates one entry of a real export. Its first byte selects the entry, and whether the remaining bytes
+//! replace that entry's key or its value.
 
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ async fn export() -> Vec<KeyEntry> {
     client.scan(..).await.unwrap()
 }
 
-/// Returns the number of topics and blobs that are left out; `None` if the import stops.
+/// Imports `entries`, and returns the number of topics and blobs that were skipped, or `None` if the import failed.
 async fn import(client: &Client, entries: Vec<KeyEntry>) -> Option<usize> {
     let mut catalog = Catalog::default();
     for entry in &entries {
@@ -61,7 +62,7 @@ async fn import(client: &Client, entries: Vec<KeyEntry>) -> Option<usize> {
     Some(import.finish().await.ok()?.left_out.len())
 }
 
-/// Makes an operator's calls, and returns which of them succeed.
+/// Runs typical operator calls on the imported topic and blob, and returns which of them succeeded.
 async fn read(client: &Client) -> Vec<bool> {
     let topic = client.topic("t");
     let bucket = client.blobs("b");

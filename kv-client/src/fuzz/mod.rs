@@ -1,4 +1,4 @@
-//! Fuzz targets for all that the library reads: what people type, what nodes answer, and what imports bring.
+//! Fuzz targets for the library's inputs: user-typed text, node responses and imported keys.
 
 #![allow(clippy::unwrap_used, reason = "it is compiled only for tests")]
 

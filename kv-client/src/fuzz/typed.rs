@@ -1,4 +1,4 @@
-//! Values as people type or paste them. Each input goes to every parser.
+//! Fuzzes the parsers for values that users type or paste. Each input is fed to every parser.
 
 use std::{
     fmt::{Debug, Display},
@@ -76,14 +76,15 @@ fn a_value() {
     });
 }
 
-/// Whether the text is accepted. The value must then print as a text that gives the same value.
+/// Returns whether `typed` parses as a `T`. If it does, asserts that formatting the value and parsing it again yields
+/// the same value.
 fn reads_back<T: FromStr + Display + Debug + PartialEq>(typed: &str) -> bool {
     let Ok(value) = typed.parse::<T>() else { return false };
     assert_eq!(value.to_string().parse().ok(), Some(value));
     true
 }
 
-/// Reads the input as `kv publish` does.
+/// Decodes `input` the way `kv publish` does, and returns whether it was detected as binary.
 fn is_binary(input: &[u8]) -> bool {
     let mut decoder = Decoder::text_or_binary(input, 16).unwrap();
     while decoder.next_byte().unwrap().is_some() {}

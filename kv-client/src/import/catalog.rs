@@ -1,4 +1,4 @@
-//! Finds out which topics and blobs a backup has whole, before a key of them is written.
+//! Determines which topics and blobs are complete in a backup, before any of their keys are written.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,11 @@ use crate::{
     model::error::Result,
 };
 
-/// So many blobs are looked up at once.
+/// Maximum number of concurrent blob lookups when comparing a backup with the cluster.
 const CONCURRENT_LOOKUPS_MAX: usize = 64;
 
-/// The topics and blobs of a source, some of whose keys are *selected*.
+/// An inventory of the topics and blobs in a backup or export, which also tracks which of their keys are *selected* for
+/// restoring.
 #[derive(Debug, Default)]
 pub struct Catalog {
     topics: BTreeMap<Name, TopicKeys>,
@@ -34,7 +35,7 @@ struct TopicKeys {
 
 #[derive(Debug, Default)]
 struct BucketKeys {
-    /// A selected manifest selects its pieces too.
+    /// The blobs whose manifests are selected. Selecting a manifest implicitly selects its pieces.
     selected: Vec<Blob>,
     uploads: BTreeMap<UploadId, UploadKeys>,
 }
@@ -43,28 +44,30 @@ struct BucketKeys {
 struct UploadKeys {
     pieces: u64,
     has_selected_pieces: bool,
-    /// Whether a manifest or a registration names it.
+    /// Whether a manifest or a registration references this upload.
     is_named: bool,
 }
 
-/// The topics and blobs to write.
+/// The topics and blobs that a restore will write, along with the results of comparing them with the cluster.
 #[derive(Debug, Default)]
 pub struct Chosen {
     topics: BTreeMap<Name, u64>,
-    /// By their buckets and uploads.
+    /// The blobs to write, keyed by bucket name and upload id.
     blobs: BTreeMap<(String, UploadId), Blob>,
-    /// The number of the chosen keys that the cluster lacks.
+    /// Number of chosen topic and blob keys that are missing from the cluster.
     pub missing_keys: u64,
-    /// The number of the keys of the blobs that are taken out, since the cluster has others of their names.
+    /// Number of keys in the blobs that were excluded because the cluster already has a different blob with the same
+    /// name.
     pub present_keys: u64,
-    /// The manifests of the cluster that would be replaced.
+    /// The manifest keys of the cluster's blobs that the restore would overwrite.
     pub overwritten: BTreeSet<Bytes>,
-    /// A sentence for each topic and each blob that is selected, but can't be written.
+    /// A human-readable message for each topic or blob that was selected but can't be written.
     pub left_out: Vec<String>,
 }
 
 impl Catalog {
-    /// Takes an entry of the source. Returns whether it is a [part](super::is_part).
+    /// Records one entry of the backup or export. Returns whether the entry is [part of a topic or
+    /// blob](super::is_part).
     pub fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
         if let Some((name, role)) = TopicKey::of(key, value) {
             let topic = self.topics.entry(name).or_default();
@@ -91,7 +94,8 @@ impl Catalog {
         true
     }
 
-    /// Chooses the topics and blobs that are selected and whole.
+    /// Returns the topics and blobs that are both selected and complete. Selected ones that are incomplete are reported
+    /// in `left_out`.
     pub fn choose(self) -> Chosen {
         let mut chosen = Chosen::default();
         for (name, TopicKeys { parts, selected }) in self.topics.into_iter().filter(|(_, topic)| topic.selected > 0) {
@@ -122,7 +126,8 @@ impl Catalog {
 }
 
 impl BucketKeys {
-    /// A sentence on selected pieces that belong to no selected blob. The garbage of the source needs none.
+    /// Returns a message if some selected pieces can't be restored because their blob's manifest is missing or not
+    /// selected. Pieces that were already garbage in the source don't count as missing a manifest.
     fn pieces_left_out(&self, bucket: &str) -> Option<String> {
         let mut selected = self.uploads.values().filter(|upload| upload.has_selected_pieces);
         if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_named).count() {
@@ -135,7 +140,8 @@ impl BucketKeys {
 }
 
 impl Chosen {
-    /// Takes out the topics that a cluster has. With `only_missing` also the blobs of whose names it has others.
+    /// Compares the chosen topics and blobs with the cluster, and excludes the topics that already exist there. With
+    /// `only_missing`, also excludes blobs whose names are taken by different blobs.
     pub async fn compare(&mut self, client: &Client, only_missing: bool) -> Result<()> {
         for (name, keys) in std::mem::take(&mut self.topics) {
             if !TopicImport::new(client, name.clone(), false).exists().await? {
@@ -154,7 +160,7 @@ impl Chosen {
         while let Some((bucket, blob, present)) = found.try_next().await? {
             match present {
                 None => self.missing_keys += 1 + blob.pieces(),
-                // Its pieces are written all the same, since the cluster may have lost some.
+                // The cluster has the same blob. Write its pieces anyway, since the cluster may have lost some.
                 Some(present) if present.upload() == blob.upload() => {}
                 Some(_) if only_missing => {
                     self.present_keys += 1 + blob.pieces();
@@ -167,17 +173,17 @@ impl Chosen {
         Ok(())
     }
 
-    /// The number of their keys.
+    /// Returns the total number of keys in the chosen topics and blobs.
     pub fn keys(&self) -> u64 {
         self.topics.values().sum::<u64>() + self.blobs.values().map(|blob| 1 + blob.pieces()).sum::<u64>()
     }
 
-    /// Whether any blob is chosen. Its pieces may be in any shard.
+    /// Returns whether any blob was chosen. A blob's pieces can be in any shard.
     pub fn has_blobs(&self) -> bool {
         !self.blobs.is_empty()
     }
 
-    /// Whether an entry is a part of a chosen topic or blob. `None` if it is no part of any.
+    /// Returns whether an entry belongs to a chosen topic or blob, or `None` if it is not a topic or blob key at all.
     pub fn has(&self, key: &[u8], value: &Bytes) -> Option<bool> {
         if let Some((name, _)) = TopicKey::of(key, value) {
             return Some(self.topics.contains_key(&name));
@@ -186,7 +192,7 @@ impl Chosen {
         let upload = match role {
             BlobKey::Manifest(blob) => blob.upload(),
             BlobKey::Piece(upload, _) => upload,
-            // No blob needs the garbage of the source.
+            // Registrations and timers track the source's garbage, which no blob needs.
             BlobKey::Registration(_) | BlobKey::Timer(_) => return Some(false),
         };
         Some(self.blobs.contains_key(&(bucket.to_owned(), upload)))

@@ -1,4 +1,4 @@
-//! Input: files, answers to questions, and the value of a `put`, whose bytes are used exactly as they are.
+//! Reads user input: files, confirmation prompts, and the value of a `put`, whose bytes are used verbatim.
 
 use std::{
     ffi::OsStr,
@@ -12,10 +12,10 @@ use kv_client::{VALUE_BYTES_MAX, text::shown_path};
 
 use crate::output::{exit::Exit, shown};
 
-/// Opens a file, or standard input for `-`. Returns it with its name for messages.
+/// Opens the file at `path`, or standard input for `-`. Returns it along with a display name for error messages.
 ///
 /// # Errors
-/// If it can't be opened, or is a directory.
+/// Fails if the file can't be opened, or is a directory.
 pub(crate) fn open(path: &Path) -> Result<(File, String), Exit> {
     let (file, name) = match path.as_os_str().as_bytes() {
         b"-" => (io::stdin().as_fd().try_clone_to_owned().map(File::from), "standard input".to_owned()),
@@ -28,7 +28,7 @@ pub(crate) fn open(path: &Path) -> Result<(File, String), Exit> {
     }
 }
 
-/// Asks a question on the terminal. Only yes is agreement.
+/// Asks a yes/no question on the terminal. Returns `true` only if the user answers "y" or "yes".
 pub(crate) fn prompt_yes_no(question: &str) -> bool {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
@@ -36,10 +36,11 @@ pub(crate) fn prompt_yes_no(question: &str) -> bool {
     read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
 }
 
-/// The value of a put.
+/// Returns the value to write, taken from a command-line argument, from standard input if the argument is `-`, or from
+/// a file.
 ///
 /// # Errors
-/// If it can't be read, or is longer than [`VALUE_BYTES_MAX`].
+/// Fails if the file or standard input can't be read, or is larger than [`VALUE_BYTES_MAX`].
 pub(crate) fn value(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Vec<u8>, Exit> {
     match (argument, file) {
         (Some(dash), _) if dash == "-" => read(&mut io::stdin().lock(), "standard input"),
@@ -53,7 +54,8 @@ pub(crate) fn value(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Vec
     }
 }
 
-/// Reads to the end, but at most one byte past the bound, so that an endless input does not fill the memory.
+/// Reads a value until EOF, and fails if it exceeds the maximum value size. Stops one byte past the limit, so that an
+/// endless input can't exhaust memory.
 fn read(from: &mut dyn Read, name: &str) -> Result<Vec<u8>, Exit> {
     let mut value = Vec::new();
     let bound = VALUE_BYTES_MAX as u64 + 1;

@@ -1,20 +1,23 @@
-//! `kv`, the command line: reads, writes and watches keys, shows the state of a cluster, changes its members and users, and measures it.
+//! `kv`, the command-line client. It reads, writes and watches keys, shows a cluster's status, manages its nodes and
+//! users, and runs benchmarks.
 //!
-//! Results go to standard output, everything else to standard error. For the exit codes see [`output::exit`].
+//! Results go to standard output, and everything else to standard error. See [`output::exit`] for the exit codes.
 
 mod args;
-// `kv` compiles its own copy of the library's module `backup`, because the default features must leave that module out.
+// `kv` compiles its own copy of the library's `backup` module, because the library's default features must exclude that
+// module.
 //
-// The module uses `serde_json`, directly and through `object_store`. If the library's code names either crate, even in
-// private, every application sees `impl PartialEq<Value> for u64`, and its `count == numbers.sum()` fails to compile.
-// A dependency that only this program names does no such harm.
+// The module uses `serde_json`, both directly and through `object_store`. If the library's code references either
+// crate, even privately, `impl PartialEq<Value> for u64` becomes visible to every application, and code such as
+// `count == numbers.sum()` no longer compiles. A dependency that only this binary references does not have that effect.
 //
-// The other layouts fail, or cost more:
-// * Cargo gives a program the same features as its library. `required-features` enables none: `cargo install` would
-//   skip `kv`.
-// * A package of its own for `kv` would break `cargo install --path kv-client`.
-// * A crate for backups would need `Client` and be re-exported beside it, and Cargo refuses that cycle. The library
-//   would have to move into a third crate, and `cargo semver-checks` can't follow re-exports from another crate.
+// The alternatives don't work, or cost more:
+// * Cargo builds a binary with the same features as its library. `required-features` does not enable any, so
+//   `cargo install` would skip `kv`.
+// * Moving `kv` to its own package would break `cargo install --path kv-client`.
+// * A separate backup crate would depend on `Client` and be re-exported next to it, a cycle that Cargo rejects. The
+//   library would have to move into a third crate, and `cargo semver-checks` can't follow re-exports from another
+//   crate.
 #[path = "../../backup/mod.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "it is written for the library")]
 mod backup;
@@ -58,7 +61,7 @@ fn main() -> std::process::ExitCode {
     };
 
     let ended = runtime.block_on(run(&matches));
-    // A write to a reader that has stalled must not hold up the end.
+    // Don't let a write to a stalled pipe delay the exit.
     runtime.shutdown_background();
     match ended {
         Ok(()) => std::process::ExitCode::SUCCESS,
@@ -75,7 +78,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     let output = Output::new(args.common.output);
     match args.command {
         Command::Get(get) => keys::get(args.common.connect().await?, get, &output).await,
-        // The value is read first, so that a mistake in it is reported without waiting for a cluster.
+        // Read the value first, so that input errors are reported without waiting to connect to the cluster.
         Command::Put(put) => {
             let value = input::value(put.value.as_deref(), put.file.as_deref())?;
             keys::put(args.common.connect().await?, put, value, &output).await

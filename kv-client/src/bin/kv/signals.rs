@@ -1,7 +1,8 @@
-//! SIGINT and SIGTERM. They end the process, unless the command listens for them.
+//! Handles SIGINT and SIGTERM, which terminate the process unless the running command listens for them.
 //!
-//! Linux gives the first process of a container only the signals for which it has a handler. So there a thread stands in
-//! for the kernel. Commands listen through this module, which tells that thread.
+//! Linux delivers a signal to a container's init process (PID 1) only if it has a handler installed. In that case, a
+//! thread emulates the default action. Commands must listen for signals through this module, so that the thread knows
+//! which signals they handle.
 
 use std::{
     io,
@@ -10,14 +11,15 @@ use std::{
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A bit for each signal that the command has listened for. As the handler does, it stays for good.
+/// A bitmask of the signals that a command has listened for. Bits are never cleared, because the handlers stay
+/// installed too.
 static HANDLED_SIGNALS: AtomicU64 = AtomicU64::new(0);
 
 fn bit(kind: SignalKind) -> u64 {
     1 << kind.as_raw_value()
 }
 
-/// Listens for a signal, which from now on does not end the process.
+/// Starts listening for a signal. From then on, that signal no longer terminates the process.
 pub(crate) fn listen(kind: SignalKind) -> io::Result<Signal> {
     signal(kind).inspect(|_| _ = HANDLED_SIGNALS.fetch_or(bit(kind), Ordering::Relaxed))
 }
@@ -32,7 +34,7 @@ pub(crate) async fn interrupted() {
     exit_code().await;
 }
 
-/// Waits for SIGINT or SIGTERM, and returns the code that a shell reports for a process which that signal has ended.
+/// Waits for SIGINT or SIGTERM, and returns the exit code that a shell reports for a process killed by that signal.
 pub(crate) async fn exit_code() -> u8 {
     tokio::select! {
         () = ctrl_c() => 130,
@@ -43,18 +45,18 @@ pub(crate) async fn exit_code() -> u8 {
 async fn received(kind: SignalKind) {
     match listen(kind) {
         Ok(mut signal) => _ = signal.recv().await,
-        // Then the signal ends the process.
+        // Without a handler, the signal simply terminates the process.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// Lets the two signals end the first process of a container as they end any other.
+/// If `kv` runs as PID 1 in a container, makes SIGINT and SIGTERM terminate it as they would any other process.
 pub(crate) fn emulate_default_handlers() -> io::Result<()> {
     if std::process::id() != 1 {
         return Ok(());
     }
 
-    // It has a runtime of its own, since a question to the user blocks that of the command.
+    // Use a separate runtime, because a confirmation prompt blocks the command's runtime.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     for kind in [SignalKind::interrupt(), SignalKind::terminate()] {
         let mut signal = runtime.block_on(async { signal(kind) })?;

@@ -1,4 +1,4 @@
-//! The subcommands. Each has its options, calls the client, and writes its result.
+//! The subcommands of `kv`. Each one defines its options, calls the client library and prints its result.
 
 pub(crate) mod backup;
 pub(crate) mod bench;

@@ -1,4 +1,4 @@
-//! Options that several commands take, and the parsers of their values.
+//! Options shared by several commands, and the parsers for their values.
 
 pub(crate) mod typed;
 mod variables;
@@ -9,15 +9,15 @@ use kv_client::{Client, ClientBuilder, Consistency};
 
 use crate::output::{Format, exit::Exit};
 
-/// Options of all commands.
+/// Global options, accepted by every command.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Common {
     /// Nodes to connect to, as host:port,host:port
     ///
-    /// One node that answers is enough. With TLS, add ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in
-    /// quotes. With ?zone=NAME, stale and bounded reads and watches try that zone first. A token comes from KV_TOKEN or a
-    /// context
+    /// One reachable node is enough. For TLS, append ?tls=ca.pem&cert=user.pem&key=user.key and quote the whole value.
+    /// With ?zone=NAME, stale reads, bounded reads and watches try that zone first. The token is taken from KV_TOKEN or
+    /// a context
     #[arg(
         long,
         global = true,
@@ -28,35 +28,35 @@ pub(crate) struct Common {
         value_name = "LIST"
     )]
     pub(crate) endpoints: String,
-    /// A saved cluster and its token, instead of --endpoints
+    /// Use a saved cluster and its token, instead of --endpoints
     ///
-    /// The default is the current context in `kv context list`
+    /// Defaults to the current context, as shown by `kv context list`
     #[arg(long, global = true, env = "KV_CONTEXT", value_name = "NAME")]
     pub(crate) context: Option<String>,
-    /// The endpoints with their token, once they are settled.
+    /// A client builder configured with the resolved endpoints and token. `None` until `context::resolve` has run.
     #[arg(skip)]
     pub(crate) cluster: Option<ClientBuilder>,
-    /// Output format; by default a table on a terminal, and raw in a pipe
+    /// Output format; defaults to table on a terminal, and raw otherwise
     #[arg(short, long, global = true, env = "KV_OUTPUT", value_name = "FORMAT", value_parser = variables::FormatParser)]
     pub(crate) output: Option<Format>,
-    /// Time limit for each operation, retries included
+    /// Timeout for each operation, including retries
     #[arg(long, global = true, env = "KV_TIMEOUT", value_name = "DURATION")]
     #[arg(default_value = "5s", value_parser = variables::duration)]
     pub(crate) timeout: Duration,
-    /// Time limit for connecting to one node
+    /// Timeout for connecting to each node
     #[arg(long, global = true, env = "KV_CONNECT_TIMEOUT", value_name = "DURATION")]
     #[arg(default_value = "2s", value_parser = variables::duration)]
     pub(crate) connect_timeout: Duration,
 }
 
 impl Common {
-    /// The builder of a client with these options.
+    /// Returns a client builder configured with these options.
     pub(crate) fn builder(&self) -> ClientBuilder {
         let builder = self.cluster.clone().unwrap_or_else(Client::builder);
         builder.deadline(self.timeout).connect_timeout(self.connect_timeout)
     }
 
-    /// Finds the cluster.
+    /// Connects a client to the cluster, and prints any warning about the requested zone.
     pub(crate) async fn connect(&self) -> Result<Client, Exit> {
         let client = self.builder().connect().await?;
         if let Some(warning) = client.zone_warning() {
@@ -66,12 +66,12 @@ impl Common {
     }
 }
 
-/// Parses the consistency of a read.
+/// Parses a read consistency: `linearizable`, `stale` or `bounded=AGE`.
 pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
     match text {
         "linearizable" => Ok(Consistency::Linearizable),
         "stale" => Ok(Consistency::Stale),
-        // An age needs its unit: 500 is more likely meant as milliseconds than as seconds.
+        // Require a unit, because a bare 500 more likely means milliseconds than seconds.
         _ => match text
             .strip_prefix("bounded=")
             .filter(|age| *age == "0" || age.contains(char::is_alphabetic))
@@ -83,7 +83,7 @@ pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
     }
 }
 
-/// The text from which [`consistency`] makes this value.
+/// Formats a read consistency in the syntax that [`consistency`] parses.
 pub(crate) fn consistency_text(consistency: Consistency) -> String {
     match consistency {
         Consistency::Linearizable => "linearizable".to_owned(),

@@ -1,15 +1,17 @@
-//! Ids, times and sizes as people type them: `2`, `n2` and `node 2` are one node; `90`, `90s` and `1m30s` one time.
+//! Lenient parsers for ids, durations and sizes. For example, `2`, `n2` and `node 2` name the same node, and `90`,
+//! `90s` and `1m30s` are the same duration.
 
 use std::{ffi::OsString, ops::RangeInclusive, time::Duration};
 
 pub(crate) use kv_client::text::{loose_duration as duration, size};
 use kv_client::{NodeId, ShardId, text::exact_size};
 
-/// The words before a number, and the first letters that may stand for them.
+/// Prefixes accepted before a node id, longest first. `SHARD` is the equivalent for shard ids.
 const NODE: [&str; 3] = ["nodes", "node", "n"];
 const SHARD: [&str; 3] = ["shards", "shard", "s"];
 
-/// Joins the words `node 2` and `shard 7` of `kv node` and `kv shard` to one each. `at` is the index of the subcommand.
+/// Joins argument pairs such as `node 2` and `shard 7` into single arguments, for the `kv node` and `kv shard`
+/// commands. `at` is the index of the subcommand in `arguments`.
 pub(crate) fn joined(arguments: Vec<OsString>, at: usize) -> Vec<OsString> {
     if !arguments.get(at).is_some_and(|command| command == "node" || command == "shard") {
         return arguments;
@@ -32,7 +34,7 @@ fn is_kind(word: &OsString) -> bool {
     word.to_str().is_some_and(|word| NODE.iter().chain(&SHARD).any(|kind| word.eq_ignore_ascii_case(kind)))
 }
 
-/// Reads the id of a node.
+/// Parses a node id, such as `2`, `n2` or `node 2`.
 pub(crate) fn node(text: &str) -> Result<NodeId, String> {
     let example = "write its number, as in 2; `kv node list` shows all nodes";
     if text.contains(':') || text.contains('.') {
@@ -48,12 +50,12 @@ pub(crate) fn node(text: &str) -> Result<NodeId, String> {
     }
 }
 
-/// Reads the ids of one node or several, with commas between them.
+/// Parses a comma-separated list of node ids.
 pub(crate) fn nodes(text: &str) -> Result<Vec<NodeId>, String> {
     text.split(',').map(|part| node(part.trim())).collect()
 }
 
-/// Reads the id of a shard.
+/// Parses a shard id, such as `7`, `s7`, `shard 7` or `meta`.
 pub(crate) fn shard(text: &str) -> Result<ShardId, String> {
     let example = "write its number, as in 7, or meta; `kv shard list` shows all shards";
     if text.trim().eq_ignore_ascii_case("meta") {
@@ -65,7 +67,7 @@ pub(crate) fn shard(text: &str) -> Result<ShardId, String> {
     number(text, &SHARD).map(ShardId).map_err(|why| format!("{why}; {example}"))
 }
 
-/// The number behind one of these words, or alone.
+/// Parses a number, optionally preceded by one of the prefixes in `kinds`.
 fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
     let lower = text.trim().to_ascii_lowercase();
     let digits = kinds.iter().find_map(|kind| lower.strip_prefix(kind)).unwrap_or(&lower);
@@ -79,7 +81,7 @@ fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
     digits.parse().map_err(|_| "this number is too great".to_owned())
 }
 
-/// Reads the time for which a person waits.
+/// Parses a duration to wait. Rejects the unit `M`, which means months but is probably a typo for minutes.
 pub(crate) fn waiting_time(text: &str) -> Result<Duration, String> {
     if text.contains('M') {
         return Err("M stands for months; write m for minutes, as in 10m".to_owned());
@@ -87,7 +89,7 @@ pub(crate) fn waiting_time(text: &str) -> Result<Duration, String> {
     duration(text)
 }
 
-/// A parser for a size within these bounds.
+/// Returns a parser for byte sizes that rejects values outside `bounds`.
 pub(crate) fn size_within(bounds: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| {
         let bytes = size(text).map_err(|why| why.to_string())?;

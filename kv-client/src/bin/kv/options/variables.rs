@@ -1,4 +1,5 @@
-//! The parsers of options that have a variable. They accept the [pasted] forms that the server's variables accept.
+//! Parsers for the options that can also be set through environment variables. They accept the same [pasted] forms as
+//! the server's environment variables.
 
 use std::{convert::Infallible, ffi::OsStr, time::Duration};
 
@@ -11,7 +12,8 @@ use kv_client::text::pasted;
 use super::typed;
 use crate::output::Format;
 
-/// Reads a format. Unlike a function, it also gives the formats to `--help` and to completions.
+/// The clap parser for `--output`. Unlike a plain function, it also supplies the possible values to `--help` and to
+/// shell completions.
 #[derive(Clone)]
 pub(super) struct FormatParser;
 
@@ -32,7 +34,8 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     typed::duration(&pasted::text(text))
 }
 
-/// Cleans an address. The names of files in its query keep their spaces and dashes.
+/// Removes copy-and-paste artefacts from an endpoint list. Spaces and dashes in the query string's file names are
+/// preserved.
 #[allow(clippy::unnecessary_wraps, reason = "clap takes a parser that returns a result")]
 pub(super) fn endpoints(text: &str) -> Result<String, Infallible> {
     Ok(match pasted::bare(text).split_once('?') {

@@ -1,45 +1,46 @@
-//! The end of the process: an exit code for scripts; for people, an error message with advice.
+//! Maps a command's failure to an exit code for scripts, and to an error message with advice for users.
 
 use std::process::ExitCode;
 
 use kv_client::{Error, ErrorKind, Outcome, text::shown_lines};
 
-/// Advice for a new token that nobody has got.
+/// Advice to print when a newly issued token may have been lost before the user received it.
 pub(crate) const LOST_TOKEN: &str =
     "`kv user rotate` replaces a lost token, and `kv-server new-administrator` that of the last administrator.";
 
-/// The reasons to end with another code than 0.
+/// Why `kv` exits with a non-zero exit code.
 #[derive(Debug)]
 pub(crate) enum Exit {
-    /// 1: a failure without a code of its own.
+    /// A general failure with no more specific code. The exit code is 1.
     Failure(String),
-    /// 2: invalid usage.
+    /// Invalid usage, such as a bad argument or input. The exit code is 2.
     Usage(String),
-    /// 3: the key is absent.
+    /// The requested key does not exist. The exit code is 3.
     NotFound,
-    /// 5 or 6: the cluster is not ready. The code is 6 if the command waited for it.
+    /// The cluster or the backup store is not ready. The exit code is 5, or 6 if the command timed out waiting.
     NotReady {
-        /// A description of the problem.
+        /// The error message, which describes what is not ready.
         message: String,
         /// Whether the command waited for the cluster to become ready.
         waited: bool,
     },
-    /// A failed operation: 2 to 8, by its kind and outcome.
+    /// A client operation failed. The exit code, usually 2 to 8, depends on the error's kind and outcome.
     Error(Error),
-    /// A command that an error has stopped, with the same codes, and with a sentence on how far it got.
+    /// A client error stopped the command partway. The string tells the user how far it got. The exit codes are the
+    /// same as for `Error`.
     Stopped(Error, String),
-    /// A code of another program, or one that stands for its fate, with a message if that program gave none.
+    /// An explicit exit code, such as a child command's exit status, with an optional message.
     Status(u8, Option<String>),
-    /// A failed admin operation, with the same codes.
+    /// A cluster administration request failed. The exit codes are the same as for `Error`.
     Admin(Error),
-    /// A failed call about users, with the same codes.
+    /// A user management request failed. The exit codes are the same as for `Error`.
     Users(Error),
-    /// 1, without a message: the reader of standard output has closed it.
+    /// Standard output was closed by its reader. The exit code is 1, and no message is printed.
     OutputClosed,
 }
 
 impl Exit {
-    /// An error, with a sentence on how far the command got.
+    /// Creates an `Exit` for a command that failed partway. `state` tells the user how far the command got.
     pub(crate) fn stopped(error: Error, state: impl Into<String>) -> Self {
         Self::Stopped(error, state.into())
     }
@@ -60,7 +61,7 @@ impl Exit {
             | Self::Status(_, Some(message)) => message.clone(),
             Self::NotFound => "the key is absent".to_owned(),
             Self::Error(error) => format!("{error}\n    {}", advice(error)),
-            // The usual advice on these two is about a single write.
+            // Omit the default advice for these two cases, since it assumes a single write.
             Self::Stopped(error, state)
                 if error.outcome() == Outcome::Unknown || error.kind() == ErrorKind::Conflict =>
             {
@@ -108,7 +109,8 @@ impl From<Error> for Exit {
     }
 }
 
-/// Advice on how to go on after an operation has failed. Refusals say so themselves.
+/// Returns advice for a failed administration request, or `None` for a rejection, whose message already says what to
+/// do.
 fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => Some(
@@ -119,7 +121,7 @@ fn advice_on_operation(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// Advice on how to go on after an error.
+/// Returns advice for the user on how to proceed after `error`.
 fn advice(error: &Error) -> &'static str {
     if error.outcome() == Outcome::Unknown {
         return "The write happened once or not at all. Read the key; to be safe against this, write with --if-revision.";
@@ -147,7 +149,8 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::SessionExpired => "Try again.",
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
-        // In a batch, nodes refuse an unknown token and a missing right alike. Their message tells the reader which it is.
+        // In a batch, nodes return the same error kind for an unknown token and for a missing permission, so cover
+        // both. The node's message tells the user which one applies.
         ErrorKind::Denied => {
             "If the user lacks a right: an administrator changes rights with `kv user rights`.\n    \
              To log in: a token comes from KV_TOKEN or `kv context`, and certificates are part of --endpoints (or \

@@ -1,4 +1,4 @@
-//! Results on standard output: tables for people, JSON for programs, raw bytes for pipes.
+//! Prints results to standard output, as tables for humans, JSON for programs or raw bytes for pipes.
 
 pub(crate) mod exit;
 pub(crate) mod progress;
@@ -14,47 +14,49 @@ use serde_json::{Value, json};
 
 use self::exit::Exit;
 
-/// The format of the results.
+/// The output format for command results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
-    /// For people
+    /// Human-readable tables
     Table,
-    /// One JSON object; scan and watch write one a line
+    /// A JSON object; scan and watch print one object per line
     Json,
-    /// The value's exact bytes, the bare number, or lines with tabs between their fields
+    /// The value's exact bytes, a bare number, or lines of tab-separated fields
     Raw,
 }
 
 /// Writes results to standard output.
 #[derive(Debug)]
 pub(crate) struct Output {
-    /// The format of the results.
+    /// The output format: either the one selected with `--output`, or the default for the kind of output.
     pub(crate) format: Format,
     is_terminal: bool,
-    /// Whether a raw line could be misread, and the user was told.
+    /// Whether the warning about an ambiguous raw line (one with an embedded tab or newline) has already been printed.
     has_warned: Cell<bool>,
 }
 
 impl Output {
-    /// With the given format; by default a table on a terminal, and raw elsewhere.
+    /// Creates an output with the given format. The default is a table if standard output is a terminal, and raw
+    /// otherwise.
     pub(crate) fn new(format: Option<Format>) -> Self {
         let is_terminal = io::stdout().is_terminal();
         let usual = if is_terminal { Format::Table } else { Format::Raw };
         Self { format: format.unwrap_or(usual), is_terminal, has_warned: Cell::new(false) }
     }
 
-    /// Writes exactly these bytes.
+    /// Writes `bytes` to standard output verbatim.
     ///
     /// # Errors
-    /// If standard output can't be written, or its reader has closed it.
+    /// Fails if the write fails, for example because the reader closed the pipe.
     pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Exit> {
         write(bytes)
     }
 
-    /// Writes a part of a long result. Connections and signals are served while the reader holds it up.
+    /// Writes one chunk of a large result to standard output. The write runs on a blocking thread, so connections and
+    /// signals are still served while a slow reader stalls it.
     ///
     /// # Errors
-    /// As [`Output::bytes`].
+    /// Fails for the same reasons as [`Output::bytes`].
     pub(crate) async fn part(&self, bytes: Vec<u8>) -> Result<(), Exit> {
         if bytes.is_empty() {
             return Ok(());
@@ -63,8 +65,9 @@ impl Output {
         written.unwrap_or_else(|error| Err(Exit::Failure(format!("standard output: {error}"))))
     }
 
-    /// Adds a raw line: the fields and the value, with tabs between them. They are exact in a pipe, and escaped on a
-    /// terminal. The first line that a reader would split wrongly brings a warning.
+    /// Appends a raw output line to `text`: the fields and the value, separated by tabs. They are escaped on a
+    /// terminal, and verbatim otherwise. Prints a warning the first time that an embedded tab or newline makes a line
+    /// ambiguous.
     pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
         for field in fields.iter().chain(&value) {
             match self.is_terminal {
@@ -84,16 +87,16 @@ impl Output {
         }
     }
 
-    /// Writes a line.
+    /// Writes a line to standard output.
     ///
     /// # Errors
-    /// As [`Output::bytes`].
+    /// Fails for the same reasons as [`Output::bytes`].
     pub(crate) fn line(&self, line: impl std::fmt::Display) -> Result<(), Exit> {
         self.bytes(format!("{line}\n").as_bytes())
     }
 }
 
-/// Writes a line to standard error. Unlike `eprintln!`, it does not panic if that fails, as on a full disk.
+/// Writes a line to standard error. Unlike `eprintln!`, does not panic if the write fails, for example on a full disk.
 pub(crate) fn log(line: impl std::fmt::Display) {
     let _nowhere_to_report = writeln!(io::stderr(), "{line}");
 }
@@ -106,7 +109,7 @@ fn write(bytes: &[u8]) -> Result<(), Exit> {
     })
 }
 
-/// A table without borders: a header and rows.
+/// Formats a header and rows as a borderless table.
 pub(crate) fn table<const COLUMNS: usize>(header: [&str; COLUMNS], rows: Vec<[String; COLUMNS]>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header.to_vec());
@@ -121,14 +124,15 @@ pub(crate) fn table<const COLUMNS: usize>(header: [&str; COLUMNS], rows: Vec<[St
     table.trim_fmt()
 }
 
-/// Bytes in the greatest unit that gives at least 1.
+/// Formats a byte count in the largest binary unit that fits, rounding down, for example "5 GiB".
 pub(crate) fn bytes(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let index = (0..units.len()).rev().find(|index| bytes >> (10 * index) > 0).unwrap_or(0);
     format!("{} {}", bytes >> (10 * index), units[index])
 }
 
-/// Adds bytes to a JSON object: as text if they are valid UTF-8, otherwise as hexadecimal digits in `{name}_hex`.
+/// Adds `bytes` to a JSON object: as a string in the field `name` if they are valid UTF-8, and otherwise hex-encoded in
+/// `{name}_hex`.
 pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object[name] = json!(text),
@@ -136,7 +140,8 @@ pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
     }
 }
 
-/// Adds a JSON object as a line. All control characters are escaped, also those that JSON allows and terminals obey.
+/// Appends `object` to `text` as one line of JSON. Escapes all control characters, including those that JSON allows but
+/// that a terminal would interpret.
 pub(crate) fn json_line(text: &mut Vec<u8>, object: &Value) {
     let line = object.to_string();
     let mut rest = line.as_str();

@@ -1,4 +1,5 @@
-//! The progress of an operation, for people: a bar on a terminal, else a line whenever there is news.
+//! Shows the progress of long-running operations: as a bar on a terminal, and otherwise as a new line whenever the
+//! status changes.
 
 use std::{
     io::{IsTerminal, stderr},
@@ -12,14 +13,14 @@ use serde_json::json;
 
 use super::{Format, Output, exit::Exit};
 
-/// Time between two lines that differ only in how much was sent.
+/// Minimum interval between progress lines when nothing has changed except the amount of data sent.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
-/// A wait that follows no operation writes no line if it is shorter than this.
+/// How long `kv status --wait` waits before printing its first progress line, so that short waits print nothing.
 const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
 
-/// An operation that can be submitted with or without a wait.
+/// A cluster administration operation that can either be just submitted, or be awaited until it completes.
 pub(crate) trait Submittable: IntoFuture<Output = kv_client::Result<()>> {
-    /// The operation with a wait.
+    /// Makes the operation wait up to `time` for the cluster to complete it.
     fn with_wait(self, time: Duration) -> Wait<'static>;
 }
 
@@ -35,18 +36,20 @@ impl Submittable for Removal {
     }
 }
 
-/// The sentences about an operation.
+/// The messages shown to the user for a cluster administration operation.
 #[derive(Debug)]
 pub(crate) struct OperationMessages {
-    /// While it is carried out, and if it is not waited for: "node 2 is being drained".
+    /// The message shown while the operation is in progress, or after submitting it without waiting. For example, "node
+    /// 2 is being drained".
     pub(crate) begun: String,
-    /// When it is carried out: "node 2 is drained".
+    /// The message shown when the operation has completed. For example, "node 2 is drained".
     pub(crate) done: String,
-    /// The command that shows how far it is.
+    /// The command that the user can run to check the operation's progress.
     pub(crate) status_command: &'static str,
 }
 
-/// Submits an operation, and waits until it is carried out if there is a time for that.
+/// Submits a cluster administration operation. If `wait` is set, shows progress and waits up to that long for the
+/// operation to complete.
 pub(crate) async fn submit(
     operation: impl Submittable,
     wait: Option<Duration>,
@@ -84,7 +87,7 @@ pub(crate) async fn submit(
     }
 }
 
-/// Tells what has become of an operation.
+/// Prints the outcome of an operation. In JSON, the output also says whether the operation is complete.
 pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<(), Exit> {
     match output.format {
         Format::Json => output.line(json!({ "done": is_done, "message": message })),
@@ -92,8 +95,8 @@ pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<()
     }
 }
 
-/// A count of keys on standard error, with a bar if their number is known. It shows only on a terminal, and goes when
-/// it is dropped.
+/// Creates a progress indicator that counts keys on standard error, with a bar if `total` is known. It is shown only on
+/// a terminal, and is cleared when dropped.
 pub(crate) fn bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
     match total {
         Some(total) => {
@@ -103,7 +106,7 @@ pub(crate) fn bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
     }
 }
 
-/// The same as [`bar`], for bytes.
+/// Creates a progress indicator like [`bar`], but counting bytes instead of keys.
 pub(crate) fn bytes_bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
     match total {
         Some(total) => {
@@ -118,18 +121,19 @@ fn styled(bar: ProgressBar, doing: &'static str, template: &str) -> ProgressBar 
     bar.with_style(style).with_prefix(doing).with_finish(ProgressFinish::AndClear)
 }
 
-/// Shows progress on standard error.
+/// Displays an operation's progress on standard error, as a bar on a terminal and as log lines otherwise.
 #[derive(Debug)]
 pub(crate) struct Display {
-    /// `None` if standard error is no terminal.
+    /// The progress bar, or `None` if standard error is not a terminal.
     bar: Option<ProgressBar>,
-    /// The last line, and when it was written.
+    /// The state that the last progress line described, and when that line was printed.
     last: Option<(ProgressKey, Instant)>,
-    /// The earliest time for the next line of [`Display::show_wait`].
+    /// The earliest time at which [`Display::show_wait`] may print its next line.
     quiet_until: Instant,
 }
 
-/// A change in these makes a new line at once.
+/// The number of completed steps and the list of pending steps. When either changes, a new progress line is printed
+/// immediately.
 type ProgressKey = (usize, Vec<Step>);
 
 impl Display {
@@ -143,7 +147,8 @@ impl Display {
         Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
     }
 
-    /// Shows a wait that follows no operation.
+    /// Shows the progress of a wait that is not tied to an operation, as in `kv status --wait`. `awaited` describes the
+    /// conditions that are still unmet.
     pub(crate) fn show_wait(&mut self, percent: usize, awaited: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(percent as u64);
@@ -165,9 +170,9 @@ impl Display {
         }
     }
 
-    /// The next line, if there is news.
+    /// Returns the next progress line to print, or `None` if there is nothing new to report.
     fn line(&mut self, progress: &Progress, now: Instant) -> Option<String> {
-        // How much was sent changes all the time.
+        // Ignore the transfer percentage in the comparison, since it changes constantly.
         let steady = |step: &Step| {
             let mut step = step.clone();
             if let Reason::Sending { percent: Some(percent), .. } = &mut step.reason {

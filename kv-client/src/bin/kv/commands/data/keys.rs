@@ -1,4 +1,4 @@
-//! `get`, `put`, `del`, `ttl` and `incr`: commands on one key.
+//! `get`, `put`, `del`, `ttl` and `incr`: the single-key commands.
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt, path::PathBuf, time::Duration};
 
@@ -16,44 +16,44 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, shown, table},
 };
 
-/// Reads a key.
+/// Arguments of `kv get`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Get {
-    /// The key
+    /// The key to read
     pub(crate) key: OsString,
-    /// How fresh the answer must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    /// Read consistency: linearizable, stale, or bounded=AGE as in bounded=500ms
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     pub(crate) consistency: Consistency,
 }
 
-/// Writes a key.
+/// Arguments of `kv put`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = VALUES)]
 pub(crate) struct Put {
-    /// The key
+    /// The key to write
     pub(crate) key: OsString,
-    /// The value; - reads it from standard input
+    /// The value to write, or - to read it from standard input
     #[arg(conflicts_with = "file", required_unless_present = "file")]
     pub(crate) value: Option<OsString>,
     /// Read the value from a file
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
-    /// Delete the key after this time, as in 30s, 1h30m or 7d; without this or --keep-ttl the key becomes permanent
+    /// Expire the key after this time, such as 30s, 1h30m or 7d; without this or --keep-ttl, the key never expires
     #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
     pub(crate) ttl: Option<Duration>,
-    /// Keep the key's time to live; a new key gets none
+    /// Keep the key's existing time to live; a new key gets none
     #[arg(long, conflicts_with = "ttl")]
     pub(crate) keep_ttl: bool,
-    /// Only if the key is absent
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_revision")]
     pub(crate) if_absent: bool,
-    /// Only if the key is at this revision; 0 = absent
+    /// Write only if the key is at this revision; 0 means that it must not exist
     #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
-    /// Show what the key held before
+    /// Print the key's previous value
     #[arg(long)]
     pub(crate) previous: bool,
-    /// Do not wait for the disks; the write may be lost if its leader loses its leadership
+    /// Return before the write reaches disk; it may be lost if the shard's leader changes
     #[arg(long = "async", conflicts_with_all = ["if_absent", "if_revision", "previous"])]
     pub(crate) is_async: bool,
 }
@@ -64,34 +64,34 @@ value that is the name of an option:
   kv put -- -key value
   kv put key -- --file";
 
-/// Deletes a key, or many.
+/// Arguments of `kv del`, which deletes one key, a prefix or all keys.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("many").conflicts_with_all(["key", "if_revision", "previous", "is_async"]))]
 pub(crate) struct Del {
-    /// The key
+    /// The key to delete
     #[arg(required_unless_present = "many")]
     pub(crate) key: Option<OsString>,
-    /// Delete all keys that begin with this, one by one, after you confirm
+    /// Delete all keys with this prefix, one by one, after asking for confirmation
     #[arg(long, group = "many")]
     pub(crate) prefix: Option<OsString>,
-    /// Delete all keys of the cluster, after you confirm
+    /// Delete all keys in the cluster, after asking for confirmation
     #[arg(long, group = "many")]
     pub(crate) all_keys: bool,
     /// Do not ask for confirmation
     #[arg(short, long, conflicts_with = "key")]
     pub(crate) yes: bool,
-    /// Only if the key is at this revision; 0 = absent
+    /// Delete only if the key is at this revision; 0 means that it must not exist
     #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
-    /// Show what the key held before
+    /// Print the key's previous value
     #[arg(long)]
     pub(crate) previous: bool,
-    /// Do not wait for the disks; the delete may be lost if its leader loses its leadership
+    /// Return before the delete reaches disk; it may be lost if the shard's leader changes
     #[arg(long = "async", conflicts_with_all = ["if_revision", "previous"])]
     pub(crate) is_async: bool,
 }
 
-/// Reads a key. In a pipe, the value is written without a trailing newline.
+/// Runs `kv get`. When output is piped, the value is printed without a trailing newline.
 pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(), Exit> {
     let key = get.key.as_bytes();
     let read = client.get(key).consistency(get.consistency).read().await?;
@@ -100,7 +100,7 @@ pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(),
     write_entry(key, &entry.value, entry.revision, age, output)
 }
 
-/// Writes the result of a get.
+/// Prints a key's value and metadata in the selected output format, as `kv get` does.
 pub(crate) fn write_entry(
     key: &[u8],
     value: &[u8],
@@ -123,7 +123,7 @@ pub(crate) fn write_entry(
     }
 }
 
-/// Writes a key.
+/// Runs `kv put`: writes `value` to the key, and prints the result.
 pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Output) -> Result<(), Exit> {
     let mut call = client.put(put.key.as_bytes(), value);
     if let Some(ttl) = put.ttl {
@@ -147,7 +147,7 @@ pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Outpu
     report(&call.await?, output)
 }
 
-/// Deletes a key. Deleting an absent key succeeds.
+/// Runs `kv del` for a single key. Deleting a key that does not exist succeeds.
 pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) -> Result<(), Exit> {
     let mut call = client.delete(key);
     if let Some(revision) = del.if_revision {
@@ -162,7 +162,8 @@ pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) 
     report(&call.await?, output)
 }
 
-/// Shows, sets or removes the time that a key has left. In a pipe it is whole seconds, rounded up, or `none`.
+/// Runs `kv ttl`, which shows, sets or removes a key's time to live. Raw output is the remaining time in whole seconds,
+/// rounded up, or `none`.
 pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
     let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
     let key = ttl.key.as_bytes();
@@ -180,7 +181,7 @@ pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(),
     }
 }
 
-/// Adds to a counter, and writes the new number.
+/// Runs `kv incr`: adds to a counter, and prints its new value.
 pub(crate) async fn incr(client: Client, incr: Incr, output: &Output) -> Result<(), Exit> {
     let value = incr.run(&client).await.map_err(|error| match error.outcome() {
         Outcome::Unknown => {

@@ -1,7 +1,8 @@
-//! The JSON object of one key, as `export` writes it and as `import` and `txn` read it.
+//! The JSON representation of a key-value entry, as written by `export` and read by `import` and `txn`.
 //!
-//! Bytes stand in one of three fields: `key` as text, `key64` as base64, or `key_hex` as `-o json` writes them; the same
-//! for `value`. An unknown field is refused, so that a misspelt `ttl_ms` does not make a key permanent.
+//! A key is given in one of three fields: `key` as text, `key64` as base64, or `key_hex` as the hexadecimal that
+//! `-o json` prints. Values have the same three forms. Unknown fields are rejected, so that a misspelt `ttl_ms` does
+//! not silently make a key permanent.
 
 use std::time::Duration;
 
@@ -13,15 +14,17 @@ use serde_json::{Value, json};
 
 use crate::output::shown;
 
-/// The fields of an object. `null` is the same as no field.
+/// The raw fields of a JSON entry in the input of `kv import` or `kv txn`. A `null` field is treated as missing.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a key")]
 pub(crate) struct Record {
-    /// Only in a transaction.
+    /// The operation to perform, such as `put` or `get`. Valid only in `kv txn`.
     pub(crate) op: Option<String>,
-    /// Only in a transaction, which takes it out.
+    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which takes the field before `ttl` can
+    /// reject it.
     pub(crate) keep_ttl: Option<bool>,
-    /// Only in an increment of a transaction, which takes it out.
+    /// The amount to add to a counter. Valid only in an `incr` of `kv txn`, which takes the field before `ttl` can
+    /// reject it.
     pub(crate) by: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,
@@ -31,24 +34,25 @@ pub(crate) struct Record {
     value_hex: Option<Value>,
     ttl_ms: Option<Value>,
     revision: Option<Value>,
-    /// `kv get -o json` writes it.
+    /// Ignored. The field is accepted because `kv get -o json` prints it.
     #[serde(rename = "age_ms")]
     _age_ms: Option<Value>,
 }
 
 impl Record {
-    /// The key.
+    /// Takes and decodes the record's key. Fails if the key is missing, malformed or given in more than one form.
     pub(crate) fn key(&mut self) -> Result<Vec<u8>, String> {
         let key = bytes("key", [self.key.take(), self.key64.take(), self.key_hex.take()])?;
         key.ok_or_else(|| "the key is missing; write \"key\" or \"key64\"".to_owned())
     }
 
-    /// The value, if there is one.
+    /// Takes and decodes the record's value, if it has one.
     pub(crate) fn value(&mut self) -> Result<Option<Vec<u8>>, String> {
         bytes("value", [self.value.take(), self.value64.take(), self.value_hex.take()])
     }
 
-    /// The time to live, if there is one.
+    /// Parses the record's time to live, if it has one. Also fails if a transaction-only field (`keep_ttl` or `by`) is
+    /// still set.
     pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
         if self.keep_ttl == Some(true) {
             return Err("\"keep_ttl\" belongs to a put of `kv txn`".to_owned());
@@ -62,19 +66,19 @@ impl Record {
             .map_err(|error| format!("\"ttl_ms\" is {millis}: {}; without the field a key stays", error.message()))
     }
 
-    /// The revision, if there is one.
+    /// Parses the record's revision, if it has one.
     pub(crate) fn revision(&self) -> Result<Option<u64>, String> {
         number("revision", self.revision.as_ref())
     }
 }
 
-/// The message for a missing value.
+/// The error message for a JSON entry that has no value.
 pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"value64\", and \"\" for an empty one";
 
-/// The message for the line that ends a failed export of a snapshot.
+/// The error message for importing the marker line that ends a failed snapshot export.
 pub(crate) const INCOMPLETE: &str = "the export failed here, so it is incomplete; export again, and import all of it";
 
-/// The object that `export` writes for an entry.
+/// Converts an entry to the JSON object that `kv export` prints for it.
 pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
     let mut object = json!({});
     for (name, bytes) in [("key", &entry.key), ("value", &entry.value)] {
@@ -84,18 +88,18 @@ pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
         }
     }
     if let Some(ttl) = entry.ttl {
-        // A key that is due has 0 left, which is no time to live.
+        // A key that is about to expire reports 0 ms, which an import would reject as a time to live.
         object["ttl_ms"] = json!(millis(ttl).max(1));
     }
     object
 }
 
-/// The cause of an error of the JSON parser, with the column but without the line.
+/// Formats a JSON parse error as a user-facing message that includes the column but not the line.
 pub(crate) fn cause(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cause = text.rsplit_once(" at line ").map_or(&*text, |(cause, _)| cause);
     let cause = match cause.split_once(", expected one of") {
-        // A user who took this line for a typing mistake would delete it, and import a part of a snapshot.
+        // Explain this marker. A user who mistook it for a typo would delete the line and import a partial snapshot.
         Some(("unknown field `incomplete`", _)) => INCOMPLETE.to_owned(),
         Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
         None if error.is_eof() => "the JSON ends too early".to_owned(),
@@ -123,10 +127,11 @@ fn bytes(name: &str, fields: [Option<Value>; 3]) -> Result<Option<Vec<u8>>, Stri
     }
 }
 
-/// Reads both alphabets, with or without padding, and with the line breaks that the tool `base64` makes.
+/// Decodes base64 in the standard or URL-safe alphabet, with or without padding. Allows the line breaks that the
+/// `base64` tool inserts.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
     let decode = |plain: &str| STANDARD_NO_PAD.decode(plain.trim_end_matches('=')).ok();
-    // Exports have the standard form, which needs no copies.
+    // Try the standard form first, since exports use it and it needs no copying.
     decode(text).or_else(|| decode(&text.replace(['\n', '\r'], "").replace('-', "+").replace('_', "/")))
 }
 
@@ -136,7 +141,8 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect()
 }
 
-/// A whole number. Tools that know only floating point write 5 as 5.0, and those that fear it as "5".
+/// Parses an optional JSON field as a non-negative integer. Besides `5`, accepts `5.0` from tools that have only
+/// floats, and `"5"` from tools that quote numbers to avoid rounding.
 fn number(name: &str, field: Option<&Value>) -> Result<Option<u64>, String> {
     const EXACT_MAX: f64 = (1_u64 << 53) as f64;
     let Some(field) = field else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! `scan` and `del --prefix`: commands on ranges of keys.
+//! `scan` and `del --prefix`: the commands that operate on key ranges.
 
 use std::io::{self, IsTerminal};
 
@@ -15,31 +15,31 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, progress, shown},
 };
 
-/// Lists keys.
+/// Arguments of `kv scan`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct Scan {
     #[command(flatten)]
     pub(crate) options: options::Scan,
-    /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    /// Read consistency: linearizable, stale, or bounded=AGE as in bounded=500ms
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     pub(crate) consistency: Consistency,
-    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    /// Read all keys from one consistent snapshot; this pauses writes for one round trip between the nodes
     #[arg(long)]
     snapshot: bool,
 }
 
-/// Entries are written when they have this many bytes together, or at the end.
+/// Target size of a batch of scan results, in bytes. A batch is printed once it reaches this size or the scan ends.
 const PART_BYTES: usize = 64 * 1024;
 
-/// Takes the entries of a scan part by part.
+/// Reads the entries of a scan in batches.
 ///
-/// A scan asks for nothing between two parts. So no deadline passes while a slow reader, such as a pager, holds up the
+/// The scan sends no requests between batches, so it can't time out while a slow consumer, such as a pager, blocks the
 /// output.
 #[derive(Debug)]
 pub(crate) struct Parts {
     entries: Entries,
-    /// The end of the scan, once it has come. The entries before an error are given out first.
+    /// The scan's final result, once it has finished. An error is returned only after the entries that preceded it.
     end: Option<Result<(), Error>>,
 }
 
@@ -48,7 +48,7 @@ impl Parts {
         Self { entries, end: None }
     }
 
-    /// The next entries; `None` at the end.
+    /// Returns the next batch of entries, or `None` when the scan is complete.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyEntry>>, Error> {
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -69,7 +69,7 @@ impl Parts {
     }
 }
 
-/// Lists keys.
+/// Runs `kv scan`, which prints the entries in a key range.
 pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<(), Exit> {
     let keys = scan.options.range.keys().map_err(Exit::Usage)?;
     source::read(client, scan.snapshot.then(|| keys.clone()), async |source| {
@@ -92,7 +92,7 @@ async fn write_all(mut parts: Parts, mut list: List<'_>) -> Result<(), Exit> {
     }
 }
 
-/// Writes entries as they come.
+/// Prints scan results incrementally in the selected output format.
 pub(crate) struct List<'a> {
     output: &'a Output,
     keys_only: bool,
@@ -126,7 +126,7 @@ impl<'a> List<'a> {
 }
 
 fn as_json(entry: &KeyEntry, keys_only: bool) -> serde_json::Value {
-    // `import` reads this, and takes no time to live of 0.
+    // This output can be fed to `kv import`, which rejects a time to live of 0.
     let mut object = json!({ "revision": entry.revision.0, "ttl_ms": entry.ttl.map(|ttl| millis(ttl).max(1)) });
     json_bytes(&mut object, "key", &entry.key);
     if !keys_only {
@@ -135,7 +135,8 @@ fn as_json(entry: &KeyEntry, keys_only: bool) -> serde_json::Value {
     object
 }
 
-/// Checks that the keys of a prefix may be deleted, before a cluster is asked. `None` stands for `--all-keys`.
+/// Validates the arguments of a bulk delete before connecting to the cluster. Rejects an empty prefix, and requires
+/// `--yes` if there is no terminal to prompt on. A `prefix` of `None` means `--all-keys`.
 pub(crate) fn check_delete(prefix: Option<&[u8]>, yes: bool) -> Result<(), Exit> {
     let refusal = match prefix {
         Some([]) => "the prefix is empty. To delete every key, write --all-keys",
@@ -145,9 +146,9 @@ pub(crate) fn check_delete(prefix: Option<&[u8]>, yes: bool) -> Result<(), Exit>
     Err(Exit::Usage(format!("nothing was deleted: {refusal}")))
 }
 
-/// Deletes the keys of a prefix, after a question unless `yes` answers it.
+/// Deletes all keys with `prefix`. Asks for confirmation first unless `yes` is set.
 pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Output) -> Result<(), Exit> {
-    // Only the question and the bar need the number.
+    // Count the keys only if the prompt or the progress bar needs the total.
     let mut total = None;
     if !yes || io::stderr().is_terminal() {
         let bar = progress::bar("counting", None);
@@ -165,7 +166,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
     }
 
     let bar = progress::bar("deleting", total);
-    // Without --yes, keys that have come since a count of 0 were not asked about.
+    // If the count was 0, the user was never prompted, so keys created since then must not be deleted without --yes.
     if yes || total != Some(0) {
         let rest = || format!("At least {} went. The same command deletes the rest.", counted(bar.position()));
         tokio::select! {

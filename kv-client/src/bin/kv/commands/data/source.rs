@@ -1,4 +1,4 @@
-//! `scan`, `count` and `export` read the current entries, or with `--snapshot` those of one moment.
+//! The data source of `scan`, `count` and `export`: the live cluster or, with `--snapshot`, a consistent snapshot.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::{output::exit::Exit, signals};
 
-/// After a signal, an opening that is under way gets this time, so that its snapshot can be closed.
+/// How long to wait after a signal for a snapshot that is still being opened, so that it can be closed cleanly.
 const OPENING_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) enum Source {
@@ -39,9 +39,11 @@ impl Source {
     }
 }
 
-/// Runs a command, on a snapshot if its keys are given. The snapshot is closed however the command ends.
+/// Runs `command` against a snapshot of the key range `snapshot_of`, or against the live cluster if that is `None`. The
+/// snapshot is closed no matter how the command ends.
 ///
-/// The command must write by [`Output::part`](crate::output::Output::part), or a slow reader would stop the renewals.
+/// The command must print through [`Output::part`](crate::output::Output::part). Otherwise a slow consumer of the
+/// output would block the snapshot's renewals.
 pub(super) async fn read(
     client: Client,
     snapshot_of: Option<Keys>,

@@ -1,7 +1,8 @@
-//! `txn`: runs one transaction from a file or from standard input.
+//! `txn`: runs one transaction read from a file or standard input.
 //!
-//! The input is lines of [statements](kv_client::console::statement), or JSON: objects with `op` and the fields of a
-//! [`Record`], one after the other or in an array. All of it is read before anything is sent.
+//! The input is either one [statement](kv_client::console::statement) per line, or JSON objects with an `op` and the
+//! fields of a [`Record`], concatenated or in an array. The entire input is read before anything is sent to the
+//! cluster.
 
 use std::{
     io::{self, IsTerminal, Read},
@@ -24,7 +25,7 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// The help on the language of the statements.
+/// The description of the statement syntax shown by `kv txn --help`.
 pub(crate) const STATEMENTS: &str = r#"Write one statement per line. Each get sees the state before the writes:
   require KEY REVISION
   require-absent KEY
@@ -42,18 +43,19 @@ The same in JSON, one object after the other or in an array:
   {"op":"put","key":"a","value":"1","ttl_ms":30000}
   {"op":"incr","key":"n","by":-1}"#;
 
-/// Most bytes of the input: room for the 2 MiB of a transaction, with every byte escaped. More are refused.
+/// Maximum size of the input to `kv txn`, in bytes. This fits a 2 MiB transaction with every byte escaped. Larger
+/// inputs are rejected.
 const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// The statements of a transaction.
+/// A parsed transaction: its statements, and their positions in the input.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Script {
     statements: Vec<Statement>,
-    /// For each statement its place in the input: "line 3", or "element 2" of an array.
+    /// Each statement's position in the input, for error messages: "line 3", or "element 2" in a JSON array.
     places: Vec<String>,
 }
 
-/// Reads the transaction from a file, or from standard input.
+/// Reads and parses a transaction from `path`, or from standard input if `path` is `None` or `-`.
 pub(crate) fn read(path: Option<&Path>) -> Result<Script, Exit> {
     let path = path.unwrap_or(Path::new("-"));
     if path == Path::new("-") && io::stdin().is_terminal() {
@@ -104,7 +106,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
         }
         _ => {
             for (number, line) in (1..).zip(text.lines()) {
-                // Files that were joined keep their byte-order marks.
+                // Concatenated files can have a byte order mark at the start of any line.
                 add(format!("line {number}"), Statement::parse(line.trim_start_matches('\u{feff}')))?;
             }
         }
@@ -144,7 +146,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
     Statement::new(record.key()?, verb)
 }
 
-/// Runs the transaction, and writes the result of each `get`, `put`, `del` and `incr`.
+/// Runs the transaction, and prints the result of each `get`, `put`, `del` and `incr`.
 pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Result<(), Exit> {
     let transaction = statement::transaction(&script.statements);
     let committed = client.transact(transaction).await.map_err(|error| script.failed(error))?;
@@ -172,7 +174,8 @@ pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Resu
 }
 
 impl Script {
-    /// Names the requirement that did not hold.
+    /// Converts a transaction error to an `Exit`. If a `require` statement failed, the message points to its position
+    /// in the input.
     fn failed(&self, error: Error) -> Exit {
         let is_unmet = |(statement, _): &(&Statement, _)| {
             error.kind() == ErrorKind::Conflict
@@ -251,7 +254,8 @@ mod tests {
         }
     }
 
-    /// The number of the line or the element that the message for an input names; `None` if it has no wrong statement.
+    /// Parses `bytes`, and returns the line or element number that the error message names. Returns `None` if the input
+    /// has no invalid statement.
     fn place(bytes: &[u8]) -> Option<usize> {
         let why = parse(bytes).err().filter(|why| !why.starts_with("there is no statement"))?;
         let rest = why.strip_prefix("line ").or_else(|| why.strip_prefix("element "));
@@ -265,7 +269,7 @@ mod tests {
     fn damaged_input_is_read_or_gets_its_place() {
         let objects = OBJECTS.join("\n");
         let array = format!("[{}]", OBJECTS.join(",\n"));
-        // JSON may go on in the next line, so its mistake may show later.
+        // JSON can continue on the next line, so its error may be reported on a later line.
         for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
             let mut refused = 0;
             for (bytes, line) in corrupt::in_one_line(text) {

@@ -1,7 +1,8 @@
-//! `watch`: writes the changes of keys as they happen.
+//! `watch`: prints changes to keys as they happen.
 //!
-//! Invariant: the token that is told at the end covers only events that were written whole. If a signal comes while the
-//! reader holds up the output for over a second, a watch after that token repeats the events of the unfinished write, and misses none.
+//! Invariant: the resume token printed on exit covers only events that were written out completely. If a signal arrives
+//! and the output stays blocked for more than a second, a watch resumed from that token repeats the events of the
+//! unfinished write, and misses none.
 
 use std::{pin::pin, time::Duration};
 
@@ -15,12 +16,15 @@ use tokio::{signal::unix::SignalKind, time::timeout};
 
 use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
 
-/// Events that have come already are written together, up to about this many bytes.
+/// Approximate maximum size of one write to standard output, in bytes. Watch events that have already arrived are
+/// batched up to this size.
 const PART_BYTES: usize = 64 * 1024;
-/// After a signal a write that is under way may take so long. Its reader may have all of it already.
+/// How long to wait after a signal for an output write in progress to finish. The consumer may already have received
+/// all of the data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
-/// Watches until a signal, a refusal or the end of the reader. It outlasts any outage.
+/// Runs `kv watch` until a signal arrives, the cluster rejects the watch or standard output is closed. Keeps retrying
+/// through outages of any length.
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
     let listen = |kind| {
@@ -63,8 +67,8 @@ async fn follow(
     }
 
     loop {
-        // Events that are at hand share one write. `written` advances only after a write has ended, so that a watch
-        // which resumes from it misses nothing.
+        // Batch the events that have already arrived into one write. `written` advances only after a write completes,
+        // so a watch that resumes from it misses nothing.
         let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
         if !matches!(at_hand, Some(Some(Ok(_)))) {
             let mut writing = pin!(output.part(std::mem::take(&mut text)));

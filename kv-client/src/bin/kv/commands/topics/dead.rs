@@ -1,4 +1,5 @@
-//! `topic dead`, `retry` and `discard`: the messages that have used up their attempts.
+//! `topic dead`, `topic retry` and `topic discard`: manage dead letters, the messages that exhausted their delivery
+//! attempts.
 
 use kv_client::{
     Client,
@@ -9,27 +10,27 @@ use serde_json::json;
 use super::{add_message, confirm, report};
 use crate::output::{Format, Output, exit::Exit};
 
-/// One group of a topic, or all.
+/// Arguments that select one or all of a topic's consumer groups.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Groups {
-    /// The topic
+    /// The name of the topic
     topic: String,
-    /// Only this group
+    /// Limit the command to this consumer group
     #[arg(long)]
     group: Option<String>,
 }
 
-/// Dead messages of these groups.
+/// Arguments that select the dead-letter messages to retry or discard.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Chosen {
     #[command(flatten)]
     groups: Groups,
-    /// Only these messages, as in 0-17,0-23
+    /// Limit the command to these messages, such as 0-17,0-23
     #[arg(long, value_name = "PARTITION-OFFSET", value_delimiter = ',', value_parser = place)]
     message: Vec<(u32, u64)>,
 }
 
-/// The fate of dead messages.
+/// What to do with dead-letter messages.
 #[derive(Clone, Copy)]
 pub(super) enum DeadLetterAction {
     Retry,

@@ -1,4 +1,4 @@
-//! `topic delayed`: the messages that are not due yet.
+//! `topic delayed`: lists the delayed messages that are not due yet.
 
 use kv_client::{admin::format::span, topics::Topic};
 use serde_json::json;

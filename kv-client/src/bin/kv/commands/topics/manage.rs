@@ -1,4 +1,4 @@
-//! `topic`: creates, shows, changes and deletes topics, and tends their groups.
+//! `topic`: creates, shows, changes and deletes topics, and manages their consumer groups.
 
 use kv_client::{
     Client, ErrorKind, Outcome,
@@ -24,38 +24,38 @@ pub(crate) enum TopicCommand {
     New {
         #[command(flatten)]
         topic: Create,
-        /// Succeed if it exists; it keeps its options then
+        /// Succeed if the topic already exists, leaving its options unchanged
         #[arg(long)]
         if_absent: bool,
     },
     /// List the names of all topics
     List {
-        /// Only names that begin with this
+        /// List only topics whose names start with this prefix
         prefix: Option<String>,
     },
-    /// Show a topic's limits, its depth, and the progress of its groups
+    /// Show a topic's limits, its depth, and the progress of its consumer groups
     Show {
-        /// The topic
+        /// The topic to show
         topic: String,
     },
-    /// Change limits, the backoff or the window of deduplication; the others stay
+    /// Change a topic's limits, retry backoff or deduplication window; options not given stay unchanged
     Change {
-        /// The topic
+        /// The topic to change
         topic: String,
         #[command(flatten)]
         limits: Limits,
     },
-    /// Delete a topic with its messages and groups
+    /// Delete a topic, including its messages and consumer groups
     Delete {
-        /// The topic
+        /// The topic to delete
         topic: String,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Delete all messages, also delayed, pending and dead ones; options and groups stay
+    /// Delete all messages, including delayed, pending and dead ones; the topic's options and groups are kept
     Purge {
-        /// The topic
+        /// The topic to purge
         topic: String,
         /// Do not ask for confirmation
         #[arg(short, long)]
@@ -63,14 +63,14 @@ pub(crate) enum TopicCommand {
     },
     /// List the delayed messages that are not due yet
     Delayed {
-        /// The topic
+        /// The topic whose delayed messages to list
         topic: String,
     },
-    /// List the dead-letter queue: messages that have used up their attempts, with the reasons
+    /// List the dead-letter queue: the messages that exhausted their delivery attempts, with the failure reasons
     Dead(Groups),
-    /// Give dead messages new attempts
+    /// Redeliver dead-letter messages, with a fresh set of attempts
     Retry(Chosen),
-    /// Drop dead messages without processing them
+    /// Discard dead-letter messages without processing them
     Discard {
         #[command(flatten)]
         chosen: Chosen,
@@ -78,47 +78,48 @@ pub(crate) enum TopicCommand {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Add a consumer group; from now on a queue keeps its messages for it
+    /// Add a consumer group; from then on, a queue retains its messages for that group
     AddGroup {
-        /// The topic
+        /// The topic to add the group to
         topic: String,
-        /// The group
+        /// The name of the new consumer group
         #[arg(long)]
         group: String,
     },
-    /// Replay messages to a group, from an earlier position
+    /// Replay messages to a consumer group from an earlier position
     Rewind {
-        /// The topic
+        /// The name of the topic
         topic: String,
-        /// The group
+        /// The consumer group to rewind
         #[arg(long)]
         group: String,
-        /// start, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        /// Where to rewind to: start, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or a subscriber's
+        /// position
         #[arg(long, value_name = "POSITION")]
         to: Start,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Let a group skip its backlog, with its waiting retries; dead messages and running jobs stay
+    /// Skip a consumer group's backlog, including scheduled retries; dead letters and running jobs are not affected
     Skip {
-        /// The topic
+        /// The name of the topic
         topic: String,
-        /// The group
+        /// The consumer group whose backlog to skip
         #[arg(long)]
         group: String,
-        /// now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        /// Where to skip to: now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or a subscriber's position
         #[arg(long, value_name = "POSITION", default_value = "now")]
         to: Start,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Remove a group, after its consumers have ended; a queue deletes the messages that only it has kept
+    /// Remove a consumer group (stop its consumers first); a queue deletes the messages it retained only for that group
     RemoveGroup {
-        /// The topic
+        /// The topic to remove the group from
         topic: String,
-        /// The group
+        /// The consumer group to remove
         #[arg(long)]
         group: String,
         /// Do not ask for confirmation
@@ -127,9 +128,9 @@ pub(crate) enum TopicCommand {
     },
 }
 
-/// Runs a subcommand.
+/// Runs a `kv topic` subcommand.
 pub(crate) async fn run(client: Client, command: TopicCommand, output: &Output) -> Result<(), Exit> {
-    // The usual advice on these errors is about keys.
+    // The default advice for these errors is about keys, so replace it.
     dispatch(&client, command, output).await.map_err(|exit| match exit {
         Exit::Error(error) if error.outcome() == Outcome::Unknown => Exit::stopped(error, "Run the command again."),
         Exit::Error(error) if error.kind() == ErrorKind::Conflict => {
@@ -209,7 +210,7 @@ async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Outp
         Err(error) => return Err(error.into()),
     }
 
-    // The topic is there, which is all that was asked for. So a failure to read it is no failure of the command.
+    // The topic exists, which is all the user asked for, so a failure to describe it does not fail the command.
     let differences = topic.describe().await.map(|status| differences(wanted, &status.options)).unwrap_or_default();
     if !differences.is_empty() {
         eprintln!(
@@ -222,7 +223,8 @@ async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Outp
     report(0, "topic", "created", output)
 }
 
-/// The options of a topic that are not as a command asks. Limits that the command does not name may be anything.
+/// Describes the options in which an existing topic differs from a `kv topic create` request. Limits that the request
+/// does not specify are not compared.
 fn differences(wanted: &Create, present: &TopicOptions) -> Vec<String> {
     let asked = changeable_options(&wanted.limits.over(present.clone()));
     let changeable = changeable_options(present).into_iter().zip(asked).filter(|(has, asked)| has != asked);

@@ -1,4 +1,4 @@
-//! Commands on topics.
+//! The commands that manage topics, and that publish and consume messages.
 
 pub(crate) mod consume;
 mod dead;
@@ -23,17 +23,19 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// After a signal a write that is under way may take so long. Its reader may have all of it already.
+/// How long to wait after a signal for an output write in progress to finish. The consumer may already have received
+/// all of the data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
-/// The signals that ask `kv` to end. One that comes while nobody waits is kept.
+/// A stream of the signals that ask `kv` to exit. A signal that arrives while the stream is not being polled is
+/// buffered.
 type Signals = BoxStream<'static, Signal>;
 
 fn signals() -> Result<Signals, Exit> {
     lock::listen().map(StreamExt::boxed).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
 }
 
-/// Reports an error that may pass, such as an outage, and returns any other.
+/// Prints a transient error, such as an outage, and returns `Ok`. Any other error is returned to the caller.
 fn tolerate_transient(error: Error) -> Result<(), Error> {
     if !error.may_pass() {
         return Err(error);
@@ -42,7 +44,8 @@ fn tolerate_transient(error: Error) -> Result<(), Error> {
     Ok(())
 }
 
-/// Adds the line of a message. In JSON it also has the fields of `object`; a raw line is only its value.
+/// Appends one line for `message` to `text`, in the selected output format. JSON output also includes the fields
+/// returned by `object`. Raw output contains only the value.
 fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> Value, output: &Output) {
     match output.format {
         Format::Table => text.extend((message_line(message) + "\n").bytes()),
@@ -70,7 +73,7 @@ fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
     }
 }
 
-/// Writes the number of things that a command has changed.
+/// Prints how many items a command affected, for example "3 messages purged".
 fn report(number: u64, thing: &str, done: &str, output: &Output) -> Result<(), Exit> {
     match output.format {
         Format::Json => output.line(json!({ done: number })),

@@ -1,7 +1,7 @@
-//! `publish`: one message, or one for each line of standard input.
+//! `publish`: publishes a single message, or one message per line of standard input.
 //!
-//! Invariant: one batch is under way at a time. So all lines before the one that a failure names are stored, and none
-//! behind its batch.
+//! Invariant: only one batch is in flight at a time. So on failure, all lines before the reported line are stored, and
+//! no line after the failed batch is.
 
 use std::{
     ffi::OsString,
@@ -28,38 +28,41 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-/// A batch is one line, and the whole lines behind it in a buffer of this size. So no line waits for later input.
+/// Size of the input buffer of `kv publish`, in bytes. A batch consists of one line plus the complete lines already
+/// buffered after it, so a line never waits for more input.
 const BUFFER_BYTES: usize = 512 * 1024;
-/// Files that were joined have one at the beginning of a later line too.
+/// The UTF-8 byte order mark. It can appear at the start of any line if several files were concatenated.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// Publishes messages.
+/// Arguments of `kv publish`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Publish {
-    /// The topic
+    /// The topic to publish to
     topic: String,
-    /// The message, or - for all of standard input. Without it, each line of standard input is a message
+    /// The message, or - to read all of standard input as one message. If omitted, each line of standard input is a
+    /// message
     ///
-    /// Such lines may be UTF-16, and end with LF, CR LF or CR
+    /// Line input may be UTF-16, and lines may end with LF, CR LF or CR
     value: Option<OsString>,
-    /// Take the message from this file
+    /// Read the message from this file
     #[arg(long, conflicts_with = "value")]
     file: Option<PathBuf>,
-    /// Messages with one key go to one partition, and so keep their order
+    /// The message key; messages with the same key go to the same partition, which keeps them in order
     #[arg(long)]
     key: Option<OsString>,
     /// Deliver the messages only after this delay
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
     delay: Option<Duration>,
-    /// A deduplication id for a single message: a repetition within the topic's --dedup-window stores nothing
+    /// A deduplication id for a single message; publishing the same id again within the topic's --dedup-window stores
+    /// nothing
     #[arg(long, conflicts_with = "from_line")]
     id: Option<OsString>,
-    /// Skip the lines before this one, to go on after a failure
+    /// Skip the input lines before this one, to resume after a failure
     #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = kv_client::text::positive)]
     from_line: Option<u64>,
 }
 
-/// Publishes the message or the lines.
+/// Runs `kv publish`, which publishes either a single message or each line of standard input.
 pub(crate) async fn run(client: Client, wanted: Publish, output: &Output) -> Result<(), Exit> {
     let key = wanted.key.unwrap_or_default().into_encoded_bytes();
     let target = Target { topic: client.topic(wanted.topic), key, delay: wanted.delay };
@@ -96,7 +99,7 @@ pub(crate) async fn run(client: Client, wanted: Publish, output: &Output) -> Res
     }
 }
 
-/// A topic, with the options that all messages share.
+/// The topic to publish to, with the key and delay that apply to every message.
 struct Target {
     topic: Topic,
     key: Vec<u8>,
@@ -111,14 +114,14 @@ impl Target {
 
 struct Lines {
     target: Target,
-    /// The number of the first line that is not stored.
+    /// The number of the first input line that has not been published yet.
     next: u64,
 }
 
 impl Lines {
-    /// Returns the number of messages.
+    /// Publishes each line of standard input, and returns the number of messages published.
     async fn publish_all(&mut self) -> Result<u64, Exit> {
-        // A wrong name shows before any input is used up.
+        // Check that the topic exists before consuming any input.
         self.target.topic.describe().await?;
         let (file, _) = input::open(Path::new("-"))?;
         let first = self.next;
@@ -141,7 +144,8 @@ impl Lines {
         }
     }
 
-    /// A batch that is refused goes in halves, which fills the topic up, and finds the line at fault.
+    /// Publishes a batch of lines. If the batch is rejected as invalid or because the topic is full, retries with half
+    /// the size. That fills the topic's remaining capacity, and isolates the line that fails.
     async fn publish(&mut self, mut lines: &[Bytes]) -> Result<(), Exit> {
         let mut at_once = lines.len();
         while !lines.is_empty() {
@@ -173,7 +177,8 @@ impl Lines {
     }
 }
 
-/// Sends the lines from the `first` on. No line is kept back over a read from the file, or over a failure.
+/// Reads `file` starting at line `first`, and sends its lines to `batches`. The pending batch is flushed before any
+/// read that might block, and before an error is returned.
 fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<Bytes>, String>>) -> Result<(), String> {
     let unreadable = |error| format!("standard input: {error}");
     let mut input = Decoder::text_or_binary(file, BUFFER_BYTES).map_err(unreadable)?;
@@ -203,7 +208,7 @@ fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<B
     Ok(())
 }
 
-/// Passes a line of any length. Returns whether there was one.
+/// Skips one line of any length. Returns `false` if the input was already at EOF.
 fn skip_line(input: &mut Decoder<impl Read>) -> std::io::Result<bool> {
     let mut has_bytes = false;
     loop {
@@ -215,7 +220,8 @@ fn skip_line(input: &mut Decoder<impl Read>) -> std::io::Result<bool> {
     }
 }
 
-/// The next line without its end, and a line of text without byte-order marks before it.
+/// Reads the next line, without its line ending, or returns `None` at EOF. Leading byte order marks are stripped from
+/// text lines. Calls `before_waiting` before any read that might block.
 fn read_line(
     input: &mut Decoder<impl Read>,
     is_first: bool,
@@ -234,12 +240,12 @@ fn read_line(
         }
     };
 
-    // UTF-32 begins with the mark of UTF-16, and then reads as text with zeros.
+    // UTF-32 starts with the same byte order mark as UTF-16, and then decodes as text with NUL characters.
     if input.is_utf16() && (line.contains(&0) || str::from_utf8(&line).is_err()) {
         return Err("the input begins as UTF-16, and this line is no such text; save it as UTF-8".to_owned());
     }
 
-    // The decoder leaves the CR LF of a binary line as it is.
+    // The decoder does not normalize CR LF in binary lines, so strip the CR here.
     let mut message = line.strip_suffix(b"\r").filter(|_| has_end).unwrap_or(&line);
     while (is_first || !input.is_binary())
         && let Some(rest) = message.strip_prefix(BYTE_ORDER_MARK)

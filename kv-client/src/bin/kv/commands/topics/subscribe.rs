@@ -1,6 +1,6 @@
-//! `subscribe`: writes the messages of a topic as they come.
+//! `subscribe`: prints a topic's messages as they arrive.
 //!
-//! Invariant: the position that is told at the end covers only messages that were written whole.
+//! Invariant: the resume position printed on exit covers only messages that were written out completely.
 
 use std::pin::pin;
 
@@ -16,21 +16,23 @@ use tokio::time::timeout;
 use super::{LAST_WRITE_MAX, add_message, signals, tolerate_transient};
 use crate::output::{Format, Output, exit::Exit, json_line};
 
-/// Messages that have come already are written together, up to about this many bytes.
+/// Approximate maximum size of one write to standard output, in bytes. Messages that have already arrived are batched
+/// up to this size.
 const PART_BYTES: usize = 64 * 1024;
 
-/// Follows a topic.
+/// Arguments of `kv subscribe`.
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub(crate) struct Subscribe {
     #[command(flatten)]
     options: topics::Subscribe,
-    /// End after this many messages
+    /// Exit after this many messages
     #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>)]
     limit: Option<u64>,
 }
 
-/// Follows the topic until a signal, a refusal, the limit or the end of the reader. It outlasts any outage.
+/// Runs `kv subscribe` until a signal arrives, the cluster rejects the subscription, `--limit` is reached or standard
+/// output is closed. Keeps retrying through outages of any length.
 pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> Result<(), Exit> {
     let subscriber = client.topic(wanted.options.topic).subscribe().from(wanted.options.from).await?;
     let written = subscriber.position().clone();
@@ -48,9 +50,9 @@ pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> R
 struct Follower<'a> {
     subscriber: Subscriber,
     written: Position,
-    /// The number of messages up to the limit.
+    /// Number of messages remaining until `--limit` is reached.
     left: u64,
-    /// The lines behind `written`.
+    /// Buffered output for the messages after the `written` position.
     text: Vec<u8>,
     output: &'a Output,
 }
@@ -73,7 +75,7 @@ impl Follower<'_> {
             };
             let Some(first) = first else { break };
 
-            // An error waits until the messages that were gathered before it are written.
+            // Handle an error only after the messages received before it have been printed.
             let gathered = first.and_then(|first| self.gather(&first));
             let mut writing = pin!(output.part(std::mem::take(&mut self.text)));
             tokio::select! {
@@ -90,7 +92,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Adds an item, and those that have come with it.
+    /// Appends `first` to the output buffer, along with any other items that have already arrived.
     fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
         self.add(first);
         while self.left > 0

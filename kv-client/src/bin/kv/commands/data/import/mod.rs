@@ -1,11 +1,13 @@
-//! `import`: writes the entries of a JSON text, many at once.
+//! `import`: writes the entries of a JSON input to the cluster, with many writes in flight.
 //!
-//! * A key has at most one write under way, so its last line wins.
-//! * Answers are taken in the order of the lines. So all lines before the first failure are written, and an import from
-//!   that line on ends in the same state, whatever became of later lines.
-//! * Writes are sync, whatever the cluster's default is. A line that counts as written stays.
-//! * A topic or a blob appears only at the end, and only whole. So an import that stops goes on from the first line of one.
-//! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
+//! * Each key has at most one write in flight, so the last line for a key wins.
+//! * Responses are processed in line order. So all lines before the first failure are written, and resuming at that
+//!   line leads to the same final state, no matter which later lines were written.
+//! * Writes are synchronous regardless of the cluster's default, so a line reported as written is durable.
+//! * Topics and blobs become visible only at the end, and only if complete. So an import that stops early resumes no
+//!   later than the first line that belongs to a topic or blob.
+//! * A file is validated in full before the first write. A pipe can be read only once, so its entries are written up to
+//!   the first invalid one.
 
 mod entries;
 mod etcd;
@@ -49,24 +51,26 @@ use crate::{
     signals,
 };
 
-/// Most bytes of the keys and values that are read and not yet written. The reader then waits.
+/// Maximum total size of the keys and values that were read but not yet written, in bytes. The reader thread blocks at
+/// this limit.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Most entries in the channel from the reader, which then waits. The writer holds as many again that it has taken out.
+/// Capacity of the channel from the import's reader thread to the writer, in entries. The reader blocks when it is
+/// full. The writer can buffer the same number again.
 const READ_AHEAD: usize = 32;
 
-/// The exit code if a topic, a blob or a key of etcd is left out: that of a condition that did not hold.
+/// Exit code of an import that skipped a topic, a blob or an etcd key. It is the same code as for a failed condition.
 const LEFT_OUT: u8 = 4;
 
-/// Writes the entries of a file.
+/// Arguments of `kv import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = LINES)]
 pub(crate) struct Import {
-    /// The file; - reads standard input
+    /// The file to import, or - for standard input
     file: PathBuf,
-    /// Begin at this line, counted from 1; an interrupted import prints the line to resume at
+    /// Start at this line, counting from 1; an interrupted import prints the line to resume at
     #[arg(long, value_name = "N", default_value = "1", value_parser = kv_client::text::positive)]
     from_line: u64,
-    /// Limit of concurrent writes; lower it if the user has a rate limit
+    /// Maximum number of concurrent writes; lower it if the user has a rate limit
     #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
     parallel: u16,
     #[command(flatten)]
@@ -83,19 +87,19 @@ A dump of etcd is recognized and decoded:
   etcdctl get "" --prefix -w json > dump.json
   kv import dump.json"#;
 
-/// An entry with its share of [`IN_FLIGHT_BYTES_MAX`].
+/// An entry waiting to be written, with the permit for its share of [`IN_FLIGHT_BYTES_MAX`].
 type QueuedEntry = (Entry, OwnedSemaphorePermit);
 
-/// An input that is open, and checked if it is a file.
+/// The opened input of an import. If it is a regular file, it has already been validated.
 #[derive(Debug)]
 pub(crate) struct Source {
     file: File,
     name: String,
-    /// The number of its entries, if it is known.
+    /// The number of entries in the input, or `None` if it is a stream that could not be counted in advance.
     total: Option<u64>,
 }
 
-/// The reason for which an import ends early.
+/// Why an import stopped before it was complete.
 #[derive(Debug)]
 enum StopReason {
     InvalidInput(InputError),
@@ -103,7 +107,7 @@ enum StopReason {
     Interrupted,
 }
 
-/// Opens the input. A file is read once, for its mistakes and its number of entries.
+/// Opens the input of an import. A regular file is read once in advance, to validate it and count its entries.
 pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
     let (mut file, name) = input::open(&import.file)?;
     if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
@@ -123,11 +127,12 @@ pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
     Ok(Source { file, name, total: Some(bar.position()) })
 }
 
-/// Writes the entries.
+/// Runs `kv import`: writes the entries from `source` to the cluster, and prints the result.
 pub(crate) async fn run(client: Client, import: Import, source: Source, output: &Output) -> Result<(), Exit> {
     let Source { file, name, total } = source;
 
-    // A pipe may stall, and the writes must go on meanwhile. The thread ends with the process.
+    // Read on a separate thread, so that writes continue while a pipe is stalled. If the thread is still blocked at the
+    // end, it exits with the process.
     let (sender, read) = mpsc::channel(READ_AHEAD);
     let has_dump = Arc::new(AtomicBool::new(false));
     let reader = {
@@ -140,7 +145,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
                 runtime.block_on(enqueue(entry, &budget, &sender))
             });
             report.unwrap_or_else(|mistake| {
-                // Nobody listens if a write has failed before.
+                // The receiver is gone if a write already failed.
                 let _unheard = sender.blocking_send(Err(mistake));
                 Report::default()
             })
@@ -156,7 +161,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     let imported = bar.position();
     bar.finish_and_clear();
 
-    // A dump is usually one line, and only a whole import counts all keys that are left out.
+    // An etcd dump can't be resumed: it is usually a single line, and only a complete import counts all skipped keys.
     let resume = match has_dump.load(Ordering::Relaxed) {
         true => "A part of the keys may be written. Import the whole dump again.".to_owned(),
         false => format!("The lines before line {next_line} are written. Go on with --from-line {next_line}"),
@@ -165,7 +170,8 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         Err(StopReason::InvalidInput(InputError { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
         }
-        // A new export has another moment and other lines, so --from-line would mix two snapshots.
+        // Don't suggest --from-line. A new export has a different snapshot and different lines, so resuming would mix
+        // two snapshots.
         Err(StopReason::InvalidInput(InputError { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Keys of earlier lines are written.")))
         }
@@ -185,7 +191,8 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     }
 }
 
-/// Hands an entry to the writer once there is room for it. Returns false if the writer has stopped.
+/// Sends an entry to the writer, first waiting until it fits in the memory budget. Returns `false` if the writer has
+/// stopped.
 async fn enqueue(
     entry: Entry,
     budget: &Arc<Semaphore>,
@@ -214,8 +221,9 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
     }
 }
 
-/// Writes entries until the input ends or something stops it. In both cases it waits for the writes under way, so that
-/// none of them lands behind those of the next import. All lines before `next_line` are written.
+/// Writes entries until the input ends, an error occurs or the import is interrupted. Always waits for the writes in
+/// flight, so that none of them can land after the writes of a later import. On return, all lines before `next_line`
+/// are written.
 async fn write(
     client: &Client,
     mut read: mpsc::Receiver<Result<QueuedEntry, InputError>>,
@@ -278,8 +286,9 @@ async fn write(
     }
 }
 
-/// As `recv`, but it empties the channel at once, and keeps the rest in `taken`. Otherwise each entry would wake the reader's
-/// thread, which costs more than to read it. Nothing is lost if the future is dropped.
+/// Receives the next item like `recv`, but drains the channel in batches and buffers the rest in `taken`. Otherwise
+/// every entry would wake the reader thread, which costs more than parsing the entry. Cancel safe: no item is lost if
+/// the future is dropped.
 async fn receive<T>(channel: &mut mpsc::Receiver<T>, taken: &mut Vec<T>) -> Option<T> {
     if taken.is_empty() {
         channel.recv_many(taken, READ_AHEAD).await;
@@ -301,7 +310,8 @@ mod tests {
         Entry { line, next_line: line + 1, key: key.into(), value: value.into(), ttl: None, is_from_etcd: false }
     }
 
-    /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
+    /// Imports `keys` as lines 1, 3, 5 and so on, each with its line number as the value. Returns the line to resume
+    /// at, and the result.
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, StopReason>) {
         let (sender, read) = mpsc::channel(keys.len());
         let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));

@@ -1,11 +1,12 @@
-//! Divides a text into its JSON objects, which stand one after the other or in arrays, on any lines. It holds one object at a
-//! time, and looks only at quotes and brackets; the parser judges the rest.
+//! Splits a text into JSON objects, which may be concatenated or wrapped in arrays, with line breaks anywhere. Only one
+//! object is buffered at a time. The splitter tracks only quotes and brackets, and leaves the remaining validation to
+//! the JSON parser.
 //!
-//! An object belongs to the line in which it begins. Mistakes in lines that are skipped don't count, and a line that was
-//! cut short does not swallow the next one.
+//! An object belongs to the line on which it starts. Errors in skipped lines are ignored, and a truncated line does not
+//! swallow the next one.
 //!
-//! A dump of etcd is one object of any size, with its keys in the array `kvs`. The elements of that array are given out one by
-//! one, and then the object around them, with an empty array.
+//! An etcd dump is a single object of unbounded size, with its keys in the `kvs` array. The array's elements are
+//! yielded one at a time, followed by the enclosing object with an empty array.
 
 use std::io::Read;
 
@@ -13,54 +14,56 @@ use memchr::{memchr_iter, memchr3};
 
 use super::text::Text;
 
-/// Most bytes of an object: room for the largest key and value, with every byte escaped. More are refused.
+/// Maximum size of one JSON object in an import, in bytes. This fits the largest key and value with every byte escaped.
+/// Larger objects are rejected.
 const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Files that were joined have one in the middle.
+/// The Unicode byte order mark. It can appear in the middle of the input if several files were concatenated.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const ENDS_EARLY: &str = "the JSON ends too early";
 const ENDS_WITHIN_QUOTES: &str = "the JSON ends too early, within quotes; write a line break as \\n";
 
-/// The text of one object.
+/// The unparsed text of one JSON object, with its position in the input.
 #[derive(Debug)]
 pub(super) struct Object {
     pub(super) line: u64,
-    /// The bytes before it in its line.
+    /// The byte offset of the object's start within its line.
     pub(super) offset: usize,
-    /// The lowest line in which a later object may begin.
+    /// The first line on which the next object can start.
     pub(super) next_line: u64,
     pub(super) text: String,
-    /// Set if it stands in or around the `kvs` of a dump.
+    /// The object's role if it is an element of an etcd dump's `kvs` array, or the object that encloses the array.
+    /// `None` otherwise.
     pub(super) part: Option<Part>,
 }
 
-/// The objects of a dump, by the names of etcd's API.
+/// The kinds of JSON object in an etcd dump, named after the messages in etcd's API.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Part {
     KeyValue,
     RangeResponse,
 }
 
-/// A line that can't be read. All objects of earlier lines have been given out.
+/// An error at a given line of an import's input. All objects on earlier lines were already yielded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct InputError {
     pub(super) line: u64,
     pub(super) cause: String,
 }
 
-/// The objects of an input, from a line on.
+/// Reads the JSON objects of an input one at a time, starting at a given line.
 #[derive(Debug)]
 pub(super) struct Objects<R> {
     text: Text<R>,
     from_line: u64,
-    /// The place of the next byte.
+    /// The line number of the next unread byte. `offset` is the byte's position within that line.
     line: u64,
     offset: usize,
     is_in_array: bool,
-    /// The dump whose `kvs` are being read.
+    /// The enclosing object of the etcd dump whose `kvs` array is currently being read, if any.
     dump: Option<OpenObject>,
 }
 
-/// An object as far as it has been read.
+/// A partially read JSON object.
 #[derive(Debug)]
 struct OpenObject {
     line: u64,
@@ -71,7 +74,7 @@ struct OpenObject {
 }
 
 impl OpenObject {
-    /// Whether its own field `kvs` has just opened an array.
+    /// Returns whether the text read so far ends with the opening bracket of the object's top-level `kvs` array.
     fn is_at_kvs(&self) -> bool {
         let name = || self.bytes.strip_suffix(b"[")?.trim_ascii_end().strip_suffix(b":");
         self.brackets.open == b"{[" && name().is_some_and(|name| name.trim_ascii_end().ends_with(b"\"kvs\""))
@@ -84,8 +87,8 @@ impl<R: Read> Objects<R> {
         Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None })
     }
 
-    /// The next object. It is given out at the end of its line or the beginning of the next object, so a pipe may stall
-    /// behind a line.
+    /// Returns the next object, or `None` at the end of the input. An object is returned as soon as its line ends or
+    /// the next object starts, so a pipe that stalls after a complete line does not delay it.
     pub(super) fn next(&mut self) -> Result<Option<Object>, InputError> {
         loop {
             self.skip_gap(None)?;
@@ -110,7 +113,7 @@ impl<R: Read> Objects<R> {
         let mut skipped = self.open_object();
         let read = self.read_object(&mut skipped)?;
 
-        // It may be no object at all, and hide the beginning of one in a line that counts.
+        // The skipped text may be malformed, and have swallowed the start of an object at or after `from_line`.
         let line = skipped.line;
         let mut counting = skipped.bytes.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize);
         let cause = match read {
@@ -134,7 +137,8 @@ impl<R: Read> Objects<R> {
         Ok(Object { line, offset, next_line, text, part })
     }
 
-    /// Reads up to the closing brace, or up to the keys of a dump. The inner error says why neither comes.
+    /// Reads up to the object's closing brace, or up to the start of an etcd dump's `kvs` array. The outer error is a
+    /// read failure; the inner error says why the object is malformed.
     fn read_object(&mut self, object: &mut OpenObject) -> Result<Result<(), &'static str>, InputError> {
         loop {
             let arrived = self.fill_buffer()?;
@@ -158,8 +162,9 @@ impl<R: Read> Objects<R> {
         }
     }
 
-    /// Passes all that may stand between objects, up to an object, or the end of the line or of a dump's keys. Anything else
-    /// is a mistake of the object that began in the line `behind`, or of this line.
+    /// Skips the whitespace, commas and array brackets between objects. Stops at the next object, the end of the line
+    /// or the end of an etcd dump's `kvs` array. Any other character is an error, which is attributed to line `behind`
+    /// (where the preceding object started) if given, and otherwise to the current line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
         let mut strange = Vec::new();
         let mut column = 0;
@@ -177,10 +182,10 @@ impl<R: Read> Objects<R> {
             }
             self.consume(1);
 
-            // A blank outside ASCII has several bytes, so it can only be recognized once all of them are read.
+            // Non-ASCII whitespace spans several bytes, so it can only be recognized once all of them are read.
             match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
                 Ok(Some(blank)) if blank == BYTE_ORDER_MARK || blank.is_whitespace() => strange.clear(),
-                // A file without line ends is not read to its end.
+                // Stop here, so that a file without line breaks is not read to its end just to report the error.
                 _ if strange.len() == 4 && self.line >= self.from_line => break,
                 _ => {}
             }
@@ -204,7 +209,7 @@ impl<R: Read> Objects<R> {
     }
 
     fn end(&self) -> Result<(), InputError> {
-        // An import that was interrupted behind its last line goes on at the line after it.
+        // An import that was interrupted after its last line resumes one line past the end, which is not an error.
         let line = self.line + u64::from(self.offset > 0);
         if line < self.from_line {
             return Err(InputError {
@@ -230,7 +235,7 @@ impl<R: Read> Objects<R> {
         Ok(self.fill_buffer()?.first().copied())
     }
 
-    /// Passes so many of the bytes that have arrived, and counts their lines.
+    /// Consumes `length` buffered bytes, and updates the current line number and offset.
     fn consume(&mut self, length: usize) {
         self.offset += length;
         for line_end in memchr_iter(b'\n', self.text.consume(length)) {
@@ -244,23 +249,24 @@ fn has_text(line: &[u8]) -> bool {
     !line.trim_ascii().is_empty()
 }
 
-/// Follows the brackets of one object, from its opening brace on.
+/// Tracks the bracket nesting of one JSON object, starting at its opening brace, to find where the object ends.
 #[derive(Debug)]
 struct Brackets {
     open: Vec<u8>,
     quotes: Quotes,
-    /// Outside of strings, the last byte that is no white space.
+    /// The last non-whitespace byte seen outside of strings.
     last: u8,
 }
 
 impl Brackets {
     fn new() -> Self {
-        // The object itself stands where a value may.
+        // Pretend that a colon came before, so that the object's own opening brace is in a valid position for a value.
         Self { open: Vec::new(), quotes: Quotes::default(), last: b':' }
     }
 
-    /// Takes the next piece of the text. Returns how many of its bytes belong to the object. If the object ends there, it
-    /// also returns whether that is whole, or why not. It pauses where a field opens an array, which may be `kvs`.
+    /// Scans the next chunk of input, and returns how many of its bytes belong to the object. If the object ends in
+    /// this chunk, also returns `Ok` for a complete object, or the reason it is malformed. Stops early when a top-level
+    /// field opens an array, so that the caller can check for etcd's `kvs`.
     fn scan(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
         let mut at = 0;
         loop {
@@ -268,7 +274,7 @@ impl Brackets {
             let Some(&byte) = piece.get(at) else { return (at, None) };
             match (self.quotes.cover(byte), byte) {
                 (true, b'\n') => return (at, Some(Err(ENDS_WITHIN_QUOTES))),
-                // No value can stand here, so the next object begins.
+                // No value is allowed here, so this brace starts the next object and the current one is truncated.
                 (false, b'{') if self.last != b':' && self.open.last() != Some(&b'[') => {
                     return (at, Some(Err(ENDS_EARLY)));
                 }
@@ -291,7 +297,7 @@ impl Brackets {
     }
 }
 
-/// Follows the strings of a JSON text.
+/// Tracks whether the current position in a JSON text is inside a string.
 #[derive(Debug, Default)]
 pub(super) struct Quotes {
     is_open: bool,
@@ -299,7 +305,7 @@ pub(super) struct Quotes {
 }
 
 impl Quotes {
-    /// Takes the next byte. Returns whether it belongs to a string.
+    /// Advances by one byte, and returns whether that byte is part of a string, including its quotes.
     pub(super) fn cover(&mut self, byte: u8) -> bool {
         let was_open = self.is_open;
         self.is_open ^= byte == b'"' && !self.is_escaped;
@@ -307,7 +313,8 @@ impl Quotes {
         was_open || self.is_open
     }
 
-    /// The number of the next bytes that need no look: those within a string, up to a quote, an escape or a line end.
+    /// Returns how many leading bytes of `next` can be skipped without inspection: the contents of the current string,
+    /// up to the next quote, backslash or newline.
     fn plain_bytes(&self, next: &[u8]) -> usize {
         if !self.is_open || self.is_escaped {
             return 0;

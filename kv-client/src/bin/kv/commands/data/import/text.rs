@@ -1,23 +1,27 @@
-//! Reads the text of an import, however an editor has saved it, and says why other input can't be imported.
+//! Decodes the input of an import from any common encoding and line ending, and gives a helpful error for input that is
+//! not supported text.
 
 use std::io::{self, Read};
 
 use kv_client::text::Decoder;
 
-/// The bytes of an input as UTF-8, with a LF for every line end. They are not checked.
+/// A buffered reader that transcodes its input to UTF-8 and normalizes line endings to LF. It does not validate the
+/// bytes it returns.
 #[derive(Debug)]
 pub(super) struct Text<R> {
     decoder: Decoder<R>,
-    /// The bytes of the decoder's last read.
+    /// The bytes returned by the most recent read from the decoder.
     piece: Vec<u8>,
-    /// So many of them are passed.
+    /// Number of buffered bytes in `piece` that were already consumed.
     consumed: usize,
-    /// The end is read only once, since a terminal would wait for a second Ctrl-D.
+    /// Whether the input reached EOF. It must not be read again after that, because a terminal would wait for a second
+    /// Ctrl-D.
     has_ended: bool,
 }
 
 impl<R: Read> Text<R> {
-    /// Recognizes the encoding by the first bytes.
+    /// Creates a reader, detecting the encoding from the first bytes of `input`. Rejects compressed, binary and UTF-32
+    /// input.
     pub(super) fn new(mut input: R) -> Result<Self, String> {
         let mut first = Vec::new();
         input.by_ref().take(4).read_to_end(&mut first).map_err(unreadable)?;
@@ -36,7 +40,8 @@ impl<R: Read> Text<R> {
         }
     }
 
-    /// The next bytes; none at the end. It waits for the input only if all that has arrived is passed.
+    /// Returns the unconsumed buffered bytes, or an empty slice at EOF. Blocks on the input only if the buffer is fully
+    /// consumed.
     pub(super) fn fill_buffer(&mut self) -> Result<&[u8], String> {
         if self.consumed == self.piece.len() && !self.has_ended {
             self.piece.clear();
@@ -47,14 +52,14 @@ impl<R: Read> Text<R> {
         Ok(&self.piece[self.consumed..])
     }
 
-    /// Passes so many of the bytes that have [arrived](Self::fill_buffer), and returns them.
+    /// Consumes and returns the first `length` of the [buffered bytes](Self::fill_buffer).
     pub(super) fn consume(&mut self, length: usize) -> &[u8] {
         let begin = self.consumed;
         self.consumed += length;
         &self.piece[begin..self.consumed]
     }
 
-    /// Checks bytes that it has given.
+    /// Validates bytes from this reader as UTF-8. The error message is phrased for the input's original encoding.
     pub(super) fn checked<'a>(&self, bytes: &'a [u8]) -> Result<&'a str, String> {
         std::str::from_utf8(bytes).map_err(|error| match self.decoder.is_utf16() {
             false => format!("the byte 0x{:02x} is no UTF-8; save the file as UTF-8", bytes[error.valid_up_to()]),
@@ -71,7 +76,7 @@ fn unreadable(error: io::Error) -> String {
 mod tests {
     use super::*;
 
-    /// Gives one byte at a time, as a pipe may.
+    /// A reader that returns one byte per read, as a pipe might.
     struct Drip<'a>(&'a [u8]);
 
     impl Read for Drip<'_> {
@@ -91,7 +96,7 @@ mod tests {
 
     #[test]
     fn all_ways_to_save_a_text_give_the_same_lines() {
-        // The units of U+0A0D and U+010A hold the bytes of line ends.
+        // In UTF-16, U+0A0D and U+010A contain the same bytes as line endings.
         let lines = ["{ü}", "", "\u{a0d}\u{100}\u{10a}🏔", "z"];
         for end in ["\n", "\r\n", "\r"] {
             for text in [lines.join(end), format!("\u{feff}{}{end}", lines.join(end))] {

@@ -1,12 +1,12 @@
-//! `lock`: runs a command while a lock is held.
+//! `lock`: runs a command while holding a distributed lock.
 //!
-//! The command stays in the process group of `kv`. So it can use the terminal, and a signal to the group, such as Ctrl-Z
-//! or a supervisor's SIGKILL, never stops the renewals and leaves the command running.
+//! The command stays in `kv`'s process group. That lets it use the terminal, and ensures that a signal to the group,
+//! such as Ctrl-Z or a supervisor's SIGKILL, never stops the lock renewals while the command keeps running.
 //!
-//! A shell that gets a signal ends without its children. So the lock outlasts a command that was stopped, until all
-//! processes that it has started have ended too.
+//! A shell that is killed by a signal leaves its children running. So after the command is stopped by a signal, the
+//! lock is held until all of its descendants have exited too.
 //!
-//! *Caveat*: a SIGKILL to `kv` alone leaves the command running. Only the fencing number protects against it.
+//! *Caveat*: a SIGKILL sent only to `kv` leaves the command running. Only the fencing token protects against that.
 
 pub(crate) mod processes;
 
@@ -30,24 +30,24 @@ use tokio::{
 use self::processes::{ProcessTree, Termination};
 use crate::output::{exit::Exit, shown};
 
-/// The variable in which the command finds the fencing number.
+/// The environment variable that passes the lock's fencing token to the command.
 const TOKEN_VARIABLE: &str = "KV_LOCK_TOKEN";
-/// The time between SIGTERM and SIGKILL for a command that must end.
+/// Grace period between SIGTERM and SIGKILL when terminating a command.
 const GRACE: Duration = Duration::from_secs(2);
-/// Time between two looks at processes that are to end.
+/// How often to check whether the processes being terminated have exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The signals that `kv` passes on to the command.
+/// The signals that `kv` forwards to the child command.
 const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
 
-/// Runs a command while a lock is held.
+/// Arguments of `kv lock`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_HELP)]
 #[group(skip)]
 pub(crate) struct LockCommand {
     #[command(flatten)]
     options: options::Lock,
-    /// The command and its arguments, after --
+    /// The command to run and its arguments, after --
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -60,14 +60,15 @@ kv exits with the command's status. It exits with 4 if it did not get the lock, 
 kv passes signals on. If one ends the command, its remaining processes get SIGTERM, and the lock is held until \
 they end. If the lock is lost, the command gets SIGTERM, and SIGKILL 2 s later; kv then exits with 8.";
 
-/// Takes the lock, runs the command, and releases the lock.
+/// Acquires the lock, runs the command, and releases the lock.
 pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     let name = shown(lock.options.name.as_encoded_bytes());
-    // From before the first attempt on: a signal that ended `kv` at once could leave the lock taken.
+    // Install the signal handlers before trying to acquire the lock. A signal that killed `kv` outright could leave the
+    // lock held.
     let mut signals = listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
     let guard = acquire(&client, &lock.options, &mut signals).await?;
     let ended = supervise(&lock.command, &guard, &mut signals).await;
-    // The release finds a loss that no renewal has noticed yet.
+    // Releasing the lock also detects a loss that no renewal has noticed yet.
     let released = if guard.is_lost() { None } else { Some(guard.release().await) };
     match released {
         Some(Ok(())) => {}
@@ -85,8 +86,8 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     }
 }
 
-/// The signals that are passed on. One that `kv` ignores, as under nohup, stays ignored by the command only if it gets no
-/// handler.
+/// Returns a stream of the received signals that should be forwarded to a child command. Signals that `kv` already
+/// ignores, as under `nohup`, get no handler, so that the command ignores them too.
 pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut signals = stream::SelectAll::new();
     for kind in FORWARDED_SIGNALS.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
@@ -96,7 +97,8 @@ pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     Ok(signals.chain(stream::pending()))
 }
 
-/// Waits for the lock or a signal. After a signal, an attempt under way is completed and undone; a second one ends that too.
+/// Waits to acquire the lock, unless a signal arrives first. After a signal, an acquisition attempt in flight is
+/// completed and then rolled back. A second signal aborts immediately.
 async fn acquire(
     client: &Client,
     options: &options::Lock,
@@ -126,7 +128,8 @@ async fn acquire(
     }
 }
 
-/// Runs the command to its end. `None` if it was ended because the lock is lost.
+/// Runs the command until it exits, forwarding signals to it. Returns how it exited, or `None` if it was terminated
+/// because the lock was lost.
 async fn supervise(
     command: &[OsString],
     guard: &LockGuard,
@@ -140,7 +143,7 @@ async fn supervise(
     let mut is_tidying = false;
     loop {
         if let Some(fate) = family.termination() {
-            // A command that ends by itself may leave a service behind on purpose.
+            // A command that exits normally may leave a background service running on purpose.
             if !(was_stopped || fate.is_by_signal()) || !family.is_alive() {
                 return Ok(Some(fate));
             }
@@ -159,7 +162,8 @@ async fn supervise(
             Some(kind) = signals.next() => {
                 was_stopped |= !matches!(kind, Signal::SIGUSR1 | Signal::SIGUSR2);
                 match kind {
-                    // The terminal has sent it to the command too, and many commands take a second one as "at once".
+                    // The terminal already sent this signal to the command, and many commands treat a second one as a
+                    // request to quit immediately.
                     Signal::SIGINT | Signal::SIGQUIT if processes::is_in_foreground() => {}
                     _ if is_tidying => family.send_to_all(kind),
                     _ => family.send_to_command(kind),
@@ -177,13 +181,14 @@ fn start(command: &[OsString], guard: &LockGuard) -> Result<ProcessTree, Exit> {
         .map_err(|error| not_started(program, &error))
 }
 
-/// The end for a command that can't start, with the codes of a shell.
+/// Returns the error for a command that could not be started, using the shell's exit codes: 127 if it was not found,
+/// and 126 otherwise.
 pub(crate) fn not_started(program: &OsStr, error: &io::Error) -> Exit {
     let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
     Exit::Status(code, Some(format!("{} can't be run: {error}", shown(program.as_encoded_bytes()))))
 }
 
-/// Ends the command and the processes that it has started.
+/// Terminates the command and all its descendants, with SIGTERM first and SIGKILL after a grace period.
 pub(crate) async fn terminate(family: &mut ProcessTree) {
     family.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;

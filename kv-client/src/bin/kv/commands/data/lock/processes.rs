@@ -1,10 +1,10 @@
-//! The processes of a command.
+//! Tracks a child command and all of its descendant processes.
 //!
-//! On Linux `kv` adopts those whose parent ends, and /proc shows all. Elsewhere `ps` shows them, and a process is known only
-//! if its parent lived when `kv` last looked.
+//! On Linux, `kv` becomes a subreaper that adopts orphaned descendants, and lists processes through /proc. Elsewhere it
+//! uses `ps`, and can track a process only if its parent was still alive when `kv` last listed the processes.
 //!
-//! Several commands may run at once. An adopted process then shows whose it is by a variable in its environment.
-//! If the process has cleared that variable, `KV_COMMAND_ID`, it is not ended.
+//! Several commands can run concurrently. An adopted process is then attributed to its command by the environment
+//! variable `KV_COMMAND_ID`. A process that cleared this variable is not terminated.
 
 use std::{
     collections::BTreeMap,
@@ -19,16 +19,17 @@ use nix::{
 };
 use rustix::process::{WaitOptions, wait};
 
-/// The variable that tells the processes of one command from those of another.
+/// The environment variable that identifies which command a process descends from.
 const MARK_VARIABLE: &str = "KV_COMMAND_ID";
 
-/// `wait` gives the end of any child, so all families share what it tells.
+/// Process-wide registry of the running child commands. It is shared by all process trees, because `wait` can return
+/// the exit status of any child.
 static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(), started: 0, families: 0 });
 
 struct Commands {
-    /// The place for the fate of each command that runs, by its id.
+    /// The slot that receives each running command's exit status, keyed by process id.
     running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
-    /// The number of all commands so far, and of the families that are not dropped yet.
+    /// Number of commands started so far. `families` counts those whose `ProcessTree` has not been dropped yet.
     started: u64,
     families: usize,
 }
@@ -38,7 +39,8 @@ impl Commands {
         COMMANDS.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the fates of the commands that have ended, and clears adopted processes away. Returns whether a child is left.
+    /// Reaps all exited children, including adopted ones, and records the exit status of those that are commands.
+    /// Returns whether any child process remains.
     fn reap(&mut self) -> bool {
         loop {
             let (id, status) = match wait(WaitOptions::NOHANG) {
@@ -62,31 +64,35 @@ impl Commands {
     }
 }
 
-/// A command with all its descendants.
+/// A child command and all of its descendant processes.
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
-    /// Its id is not given to another process while it has no fate.
+    /// The command's process id. It can't be reused by another process until the command is reaped and `termination` is
+    /// set.
     command: u32,
-    /// Its place among all commands, from 1.
+    /// The command's sequence number among all commands started by this process, counting from 1.
     number: u64,
     termination: Arc<OnceLock<Termination>>,
-    /// Ids with the start time of their process, which tells it from a later one with the same id.
+    /// The known processes of the tree, as a map from process id to start time. The start time guards against process
+    /// id reuse.
     members: BTreeMap<u32, String>,
-    /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes, or if another
-    /// command ran then.
+    /// The processes that existed before the command started, used to recognize children that `kv` inherited, for
+    /// example through a shell's `exec`. `None` if `kv` can't adopt orphans, or if another command was running at the
+    /// time.
     preexisting_children: Option<BTreeMap<u32, Process>>,
 }
 
-/// The end of a process.
+/// How a process terminated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Termination {
     Exited(i32),
-    /// By the signal with this number. Real-time signals have no name.
+    /// The process was killed by the signal with this number. The number is kept raw because real-time signals have no
+    /// name.
     Killed(i32),
 }
 
 impl Termination {
-    /// The status that a shell shows.
+    /// Returns the exit status as a shell would report it: the exit code, or 128 plus the signal number.
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Exited(code) => u8::try_from(code).unwrap_or(1),
@@ -99,7 +105,7 @@ impl Termination {
     }
 }
 
-/// A process that has not ended.
+/// A live process from the system's process list.
 #[derive(Debug)]
 struct Process {
     parent: u32,
@@ -121,13 +127,14 @@ impl ProcessTree {
         Ok(Self { command: id, number, termination, members: BTreeMap::new(), preexisting_children })
     }
 
-    /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
+    /// Returns how the command terminated, or `None` if it is still running. Also reaps any adopted processes that
+    /// exited.
     pub(crate) fn termination(&mut self) -> Option<Termination> {
         Commands::lock().reap();
         self.termination.get().copied()
     }
 
-    /// Sends a signal to the command. Its descendants are noted first, because the signal may make them orphans.
+    /// Sends a signal to the command's own process. Records its descendants first, because the signal may orphan them.
     pub(super) fn send_to_command(&mut self, signal: Signal) {
         self.refresh_members();
         if self.termination.get().is_none() {
@@ -140,12 +147,14 @@ impl ProcessTree {
         self.members.keys().filter(|id| **id != self.command).for_each(|id| send(*id, signal));
     }
 
-    /// Whether a member lives. One look may miss a process that starts another and ends meanwhile.
+    /// Returns whether any process in the tree is still running. Scans twice, because a single scan can miss a process
+    /// that forks and exits during the scan.
     pub(super) fn is_alive(&mut self) -> bool {
         self.termination().is_none() || self.refresh_members() || self.refresh_members()
     }
 
-    /// Returns whether it has seen a member. New children become members, and stay so when their parent ends.
+    /// Rescans the process list to update the tree's members, and returns whether any are alive. New children of
+    /// members are added, and remain members after their parent exits.
     fn refresh_members(&mut self) -> bool {
         let all = all();
         self.members.retain(|id, started| all.get(id).is_some_and(|process| process.started == *started));
@@ -170,8 +179,8 @@ impl ProcessTree {
         }
     }
 
-    /// Whether a child of `kv` comes from this command. If no other command has run beside it, every new child does, even
-    /// one that has cleared its environment.
+    /// Returns whether a child process of `kv` descends from this command. If no other command has run concurrently,
+    /// every new child does, even one that cleared its environment.
     fn is_own(&self, id: u32, process: &Process) -> bool {
         match &self.preexisting_children {
             Some(strangers) if Commands::lock().started == self.number => {
@@ -196,7 +205,8 @@ fn mark(number: u64) -> String {
     format!("{}-{number}", std::process::id())
 }
 
-/// Returns whether this process is from now on the parent of descendants whose own parent ends.
+/// Tries to make this process a subreaper, which becomes the parent of its orphaned descendants. Returns whether that
+/// succeeded.
 fn adopt_orphans() -> bool {
     #[cfg(target_os = "linux")]
     return fs::exists("/proc/self/stat").unwrap_or(false) && nix::sys::prctl::set_child_subreaper(true).is_ok();
@@ -204,7 +214,8 @@ fn adopt_orphans() -> bool {
     false
 }
 
-/// All processes; none if neither /proc nor `ps` tells them.
+/// Lists all live processes on the system, keyed by process id. Returns an empty map if neither /proc nor `ps` is
+/// available.
 fn all() -> BTreeMap<u32, Process> {
     if in_proc(std::process::id()).is_none() {
         return by_ps();
@@ -217,7 +228,7 @@ fn all() -> BTreeMap<u32, Process> {
 fn in_proc(id: u32) -> Option<Process> {
     let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
     let stat = String::from_utf8_lossy(&stat);
-    // The fields from the third on follow the name, which may hold anything.
+    // The process name can contain any character, so split after its closing parenthesis. The third field comes next.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let process = Process { parent: fields.get(1)?.parse().ok()?, started: (*fields.get(19)?).to_owned() };
     (fields[0] != "Z").then_some(process)
@@ -236,28 +247,30 @@ fn by_ps() -> BTreeMap<u32, Process> {
     String::from_utf8_lossy(&listed).lines().filter_map(parse).collect()
 }
 
-/// Sends a signal to one process.
+/// Sends a signal to the process with this id, ignoring errors.
 fn send(id: u32, signal: Signal) {
     if let Ok(id) = i32::try_from(id) {
-        // It fails if the process has ended, or is another user's by now. Nothing can be done about either.
+        // This fails if the process has exited or now belongs to another user. Nothing can be done in either case.
         let _sent = kill(Pid::from_raw(id), signal);
     }
 }
 
-/// Whether this process ignores a signal.
+/// Returns whether this process is set to ignore `signal`.
 pub(super) fn is_ignored(signal: Signal) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask >> (signal as i32 - 1) & 1 == 1)
 }
 
-/// Whether the keys of a terminal send their signals to the group of this process.
+/// Returns whether this process is in the terminal's foreground process group, which receives keyboard signals such as
+/// Ctrl-C.
 pub(super) fn is_in_foreground() -> bool {
     let foreground = fs::File::open("/dev/tty").ok().and_then(|terminal| rustix::termios::tcgetpgrp(terminal).ok());
     foreground.is_some_and(|group| group.as_raw_nonzero().get() == getpgrp().as_raw())
 }
 
-/// This process, for people who look at the lock.
+/// Returns this process's id and host name as text. It is stored as the lock's value, so that users can see who holds
+/// the lock.
 pub(super) fn own_name() -> String {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").map(|host| format!(" on {}", host.trim()));
     format!("process {}{}", std::process::id(), host.unwrap_or_default())

@@ -1,4 +1,4 @@
-//! Runs a command for each message, by the client's worker.
+//! Runs a child command for each message, using the client library's worker.
 
 use std::{
     sync::{Arc, Mutex},
@@ -23,27 +23,28 @@ use crate::{
     output::exit::Exit,
 };
 
-/// The worker waits so long for a job that it has cancelled. That is longer than [`lock::terminate`] takes.
+/// How long the worker waits for a cancelled job to finish. This is longer than [`lock::terminate`] takes.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// All that the jobs share.
+/// State shared by all jobs of `kv consume`.
 struct Runner {
     args: Consume,
     pipe: Pipe,
-    /// The first reason to end for which no message is at fault.
+    /// The first fatal error that was not caused by a message, such as a closed output. It determines how `kv` exits.
     exit: Mutex<Option<Exit>>,
     has_exit: watch::Sender<bool>,
 }
 
-/// Returns the number of attempts that have failed. That is 0 after a signal.
+/// Consumes messages from `topic`, running the command once for each. Returns the number of failed attempts, or 0 if a
+/// signal stopped the consumer.
 pub(super) async fn run(topic: &Topic, args: Consume) -> Result<u64, Exit> {
     let consume = topic.consume(&args.group).visibility(args.visibility);
     let runner =
         Arc::new(Runner { args, pipe: Pipe::of_output(), exit: Mutex::default(), has_exit: watch::Sender::new(false) });
     let args = &runner.args;
 
-    // The worker looks at these futures when a command has failed. Ctrl-C reaches the commands too, and `kv` must hear of
-    // its own signal before it blames a message.
+    // The worker checks these futures when a command fails. Ctrl-C also reaches the commands, so `kv` must notice its
+    // own signal before it counts the failure against a message.
     let mut stops = signals()?;
     let mut cancels = signals()?;
     let mut heard = signals()?;
@@ -90,7 +91,7 @@ impl Runner {
             Ok(None) => return Ok(()),
             Ok(Some(reason)) => reason,
             Err(exit) => {
-                // The worker gives the message back once it has been cancelled.
+                // Wait for cancellation, so that the worker releases the message.
                 self.end_with(exit);
                 job.cancelled().await;
                 "kv has ended".to_owned()
@@ -100,7 +101,7 @@ impl Runner {
         Err(self.args.retry_after.into_iter().fold(nack, Nack::retry_after).into())
     }
 
-    /// Runs the command, and returns the reason if it has not succeeded.
+    /// Runs the command for one message. Returns `None` if the command succeeded, and otherwise the reason it failed.
     async fn supervise(&self, job: &Job) -> Result<Option<String>, Exit> {
         let failure = |error| Exit::Failure(format!("the command can't be watched: {error}"));
         let mut children = signal(SignalKind::child()).map_err(failure)?;
@@ -108,7 +109,7 @@ impl Runner {
         let mut family = dispatch::start(&self.args.command, job)?;
         let status = async {
             loop {
-                // Waiting first lets `kv` hear of its own signal before the end of the command.
+                // Wait before checking, so that `kv` notices its own signal before the command's exit.
                 children.recv().await;
                 if let Some(fate) = family.termination() {
                     return fate.code();
@@ -116,7 +117,8 @@ impl Runner {
             }
         };
 
-        // Ctrl-C reaches the command too, which may end half done and still with 0. Only SIGTERM allows a drain.
+        // Ctrl-C also reaches the command, which may exit with 0 even though its work is unfinished. So only SIGTERM
+        // lets running commands drain.
         let interrupted = async { while signals.next().await == Some(Signal::SIGTERM) {} };
         let ended = tokio::select! {
             biased;
@@ -130,7 +132,7 @@ impl Runner {
             () = sleep(self.args.command_timeout) => Ok("the command was ended at its --command-timeout".to_owned()),
         };
 
-        // No process of this attempt may work beside the next one.
+        // No process from this attempt may still be running when the next attempt starts.
         lock::terminate(&mut family).await;
         ended.map(Some)
     }

@@ -1,4 +1,4 @@
-//! Hands a message to its taker: a command, or the reader of standard output.
+//! Delivers a message to its recipient: a child command, or the process that reads standard output.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -17,16 +17,18 @@ use crate::{
     output::exit::Exit,
 };
 
-/// The longest key that a command finds in its environment. With too long a variable no command starts.
+/// Maximum size of a message key passed in a command's environment, in bytes. An oversized variable would prevent the
+/// command from starting.
 const KEY_BYTES_MAX: usize = 4 * 1024;
-/// The longest pause between two looks at a pipe.
+/// Maximum interval between checks of whether the output pipe has been drained.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// Starts a command with a message on its standard input.
+/// Starts `command` with the message's value on its standard input and the message's metadata in its environment.
 pub(super) fn start(command: &[OsString], delivery: &Delivery) -> Result<ProcessTree, Exit> {
     let (program, arguments) = command.split_first().ok_or_else(|| Exit::Usage("the command is missing".to_owned()))?;
 
-    // A file without a name. If `kv` were killed, a pipe would end early, and the command would take a part for the whole.
+    // Use an anonymous file, not a pipe. If `kv` were killed, a pipe would close early, and the command would mistake a
+    // partial message for the whole.
     let input = tempfile::tempfile()
         .and_then(|mut file| file.write_all(&delivery.value).and_then(|()| file.rewind()).map(|()| file))
         .map_err(|error| Exit::Failure(format!("no temporary file takes the message: {error}; set TMPDIR")))?;
@@ -39,19 +41,21 @@ pub(super) fn start(command: &[OsString], delivery: &Delivery) -> Result<Process
     ProcessTree::start(&mut command).map_err(|error| not_started(program, &error))
 }
 
-/// Standard output, if it is a pipe. A write to a pipe succeeds even if its reader, such as `head`, will never take it.
+/// Monitors standard output if it is a pipe. This is needed because a write to a pipe succeeds even if the reader, such
+/// as `head`, will never read the data.
 pub(super) struct Pipe(Option<Sender>);
 
 impl Pipe {
     pub(super) fn of_output() -> Self {
         let is_pipe = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
-        // Only Linux tells the writing end how much is unread.
+        // Only Linux lets the write end of a pipe query how many bytes are unread.
         let pipe = (is_pipe && cfg!(target_os = "linux")).then(|| io::stdout().as_fd().try_clone_to_owned());
-        // Nothing is written through this copy. The checked constructor would make the pipe non-blocking for all its writers.
+        // Nothing is written through this duplicate descriptor. The checked constructor would make the pipe
+        // non-blocking for all of its writers.
         Self(pipe.and_then(|pipe| pipe.and_then(Sender::from_owned_fd_unchecked).ok()))
     }
 
-    /// Waits until the reader has closed it.
+    /// Waits until the reader closes the pipe. Never completes if standard output is not a monitored pipe.
     pub(super) async fn closed(&self) {
         match &self.0 {
             Some(pipe) => drop(pipe.ready(Interest::ERROR).await),
@@ -59,7 +63,7 @@ impl Pipe {
         }
     }
 
-    /// Waits until the reader has taken all that was written.
+    /// Waits until the reader has consumed everything written to the pipe. Fails if the reader closes the pipe first.
     pub(super) async fn drained(&self) -> Result<(), Exit> {
         let mut pause = Duration::from_millis(1);
         let mut is_closed = false;

@@ -1,7 +1,8 @@
-//! `consume`: takes messages for a group, and runs a [command](commands) for each, or [writes them out](printing).
+//! `consume`: receives messages as a member of a consumer group, and either runs a [command](commands) for each or
+//! [prints them](printing).
 //!
-//! Invariant: a message is acknowledged only after its command has succeeded, or its reader has taken it. On every other
-//! way it is given back, or comes again after its visibility time.
+//! Invariant: a message is acknowledged only after its command succeeded, or after it was read from standard output. In
+//! every other case it is released, or redelivered after its visibility timeout.
 
 mod commands;
 mod dispatch;
@@ -13,40 +14,40 @@ use kv_client::{Client, admin::format::count, console, text, topics::Topic};
 
 use crate::output::{Output, exit::Exit, shown};
 
-/// Takes messages for a group.
+/// Arguments of `kv consume`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_HELP)]
 pub(crate) struct Consume {
-    /// The topic
+    /// The topic to consume from
     topic: String,
-    /// The consumer group, whose members share the messages; a new group begins at the oldest
+    /// The consumer group, whose members share the messages; a new group starts at the oldest message
     #[arg(long)]
     group: String,
-    /// Run up to this many commands at once, 1 to 1024
+    /// Maximum number of commands to run concurrently, from 1 to 1024
     #[arg(long, value_name = "N", default_value = "1", requires = "command", value_parser = text::number_within::<u64>(1..=1024))]
     jobs: u64,
     /// Visibility timeout: if this consumer dies, its messages are redelivered after this time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
     visibility: Duration,
-    /// The pause before the next attempt at a message whose command has failed; without it, the topic's backoff
+    /// Delay before retrying a message whose command failed; defaults to the topic's backoff
     #[arg(long, value_name = "DURATION", value_parser = parse_retry_delay)]
     retry_after: Option<Duration>,
-    /// Stop a command and its processes after this time, and count the attempt as failed
+    /// Terminate a command and its child processes after this time, and count the attempt as failed
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = console::ttl)]
     command_timeout: Duration,
-    /// After SIGTERM, let running commands go on for this time
+    /// How long running commands may continue after SIGTERM
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = text::duration)]
     drain: Duration,
-    /// Without a command: write up to this many messages at once, 1 to 128
+    /// Without a command, the maximum number of messages to print per batch, from 1 to 128
     #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = text::number_within::<u64>(1..=128))]
     batch: u64,
-    /// End after this many deliveries
+    /// Exit after this many deliveries
     #[arg(long, value_name = "N", value_parser = text::number::<u64>)]
     limit: Option<u64>,
-    /// End once no message has come for this long; 0 takes those that are there
+    /// Exit once no message has arrived for this long; 0 consumes only the messages already available
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
     wait: Option<Duration>,
-    /// The command and its arguments, after --
+    /// The command to run for each message, and its arguments, after --
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -59,7 +60,7 @@ acknowledges it.
 On Ctrl-C, or after SIGTERM and --drain, the commands get SIGTERM, and SIGKILL 2 s later. kv gives their messages back, \
 and exits with 0. With --limit or --wait, kv exits with 1 if an attempt has failed.";
 
-/// Reads a pause, so that one out of bounds is refused before any command runs.
+/// Parses `--retry-after`, so that an out-of-range delay is rejected before any command runs.
 fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
     let pause = text::duration(typed)?;
     if pause < Duration::from_millis(1) {
@@ -69,7 +70,8 @@ fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
     }
 }
 
-/// Consumes until a signal, a refusal, a limit or the end of the reader. Without `--wait` it outlasts any outage.
+/// Runs `kv consume` until a signal arrives, the cluster rejects a request, a limit is reached or standard output is
+/// closed. Without `--wait`, keeps retrying through outages of any length.
 pub(crate) async fn run(client: Client, args: Consume, output: &Output) -> Result<(), Exit> {
     let topic = client.topic(&args.topic);
     add_group(&topic, &args).await?;
@@ -88,8 +90,9 @@ pub(crate) async fn run(client: Client, args: Consume, output: &Output) -> Resul
     }
 }
 
-/// Says so if the group is new. After a typing error it would otherwise take all messages a second time, and a queue
-/// would keep each later message for it.
+/// Creates the consumer group if necessary, and warns if it is new and the topic already has other groups. A mistyped
+/// group name would otherwise silently consume all messages a second time, and a queue would retain every later message
+/// for that group.
 async fn add_group(topic: &Topic, args: &Consume) -> Result<(), Exit> {
     let adding = async {
         let is_new = topic.group(&args.group).add().await?;

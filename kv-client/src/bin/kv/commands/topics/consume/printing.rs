@@ -1,5 +1,5 @@
-//! Writes messages to standard output. They go batch by batch and not as the jobs of a worker, so that they keep their
-//! order and one command acknowledges many.
+//! Prints consumed messages to standard output. They are processed in batches rather than as worker jobs, so that they
+//! stay in order and one request can acknowledge many of them.
 
 use std::{pin::pin, time::Duration};
 
@@ -17,12 +17,13 @@ use crate::{
     output::{Output, exit::Exit},
 };
 
-/// At the end a claim that is under way may take so long, so that its messages can be given back.
+/// How long to wait on exit for an in-flight request that claims messages, so that those messages can be released.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
-/// The pause after a failed call.
+/// Delay before retrying a failed request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns the number of batches that were written and may come again.
+/// Consumes messages from `topic` and prints them. Returns the number of batches that were printed but not fully
+/// acknowledged, and so may be redelivered.
 pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Result<u64, Exit> {
     let consume = topic.consume(&args.group).visibility(args.visibility).batch(args.batch as usize);
     let is_endless = args.limit.is_none() && args.wait.is_none();
@@ -57,7 +58,8 @@ pub(super) async fn run(topic: &Topic, args: &Consume, output: &Output) -> Resul
     Ok(failed)
 }
 
-/// A consumer that ends by itself makes single claims. Each costs some reads, but none takes a message too many.
+/// Fetches batches of messages for a consumer. With `--limit` or `--wait`, it claims each batch separately instead of
+/// streaming. That costs a few reads per batch, but never claims more messages than needed.
 struct BatchSource {
     consume: topics::Consume,
     is_endless: bool,
@@ -66,7 +68,7 @@ struct BatchSource {
 }
 
 impl BatchSource {
-    /// The next deliveries; none once the wait is over.
+    /// Waits for the next batch of deliveries. Returns an empty batch once `--wait` expires.
     async fn next(&mut self, most: usize) -> kv_client::Result<Vec<Delivery>> {
         loop {
             let claimed = match &mut self.stream {
@@ -95,7 +97,8 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    /// Writes and acknowledges a batch. Returns whether all of it is acknowledged; `None` after a signal.
+    /// Prints a batch of messages and acknowledges it. Returns whether every message was acknowledged, or `None` if a
+    /// signal arrived.
     async fn print(&self, deliveries: &[Delivery], signals: &mut Signals) -> Result<Option<bool>, Exit> {
         let mut text = Vec::new();
         for delivery in deliveries {
@@ -106,7 +109,7 @@ impl Printer<'_> {
             self.pipe.drained().await
         });
 
-        // A write can't be called back, so it goes on if a delivery is lost.
+        // A write can't be undone, so it continues even if the claim on a delivery is lost.
         let written = tokio::select! {
             written = &mut writing => written,
             Err(exit) = self.keep_alive(deliveries) => Err(exit),
@@ -134,7 +137,7 @@ impl Printer<'_> {
         }
     }
 
-    /// Extends the visibility time until a delivery is lost.
+    /// Periodically extends the visibility timeout of `deliveries`. Returns once any of them can no longer be extended.
     async fn keep_alive(&self, deliveries: &[Delivery]) -> Result<(), Exit> {
         loop {
             sleep(self.args.visibility / 3).await;
@@ -146,8 +149,8 @@ impl Printer<'_> {
         }
     }
 
-    /// Returns whether all deliveries are acknowledged. Without `--wait` it tries until an outage is over, so that the
-    /// messages are not written again.
+    /// Acknowledges `deliveries`, and returns whether all of them were acknowledged. Without `--wait`, keeps retrying
+    /// through an outage, so that the messages are not printed again.
     async fn acknowledge(&self, deliveries: &[Delivery]) -> Result<bool, Exit> {
         let mut may_be_done = false;
         loop {
@@ -171,7 +174,8 @@ impl Printer<'_> {
         }
     }
 
-    /// Gives a verdict before `kv` ends.
+    /// Makes a single attempt to acknowledge or release `deliveries` before `kv` exits. A transient failure only causes
+    /// a warning.
     async fn settle_once(&self, deliveries: &[Delivery], verdict: Verdict) -> Result<(), Exit> {
         if let Err(error) = self.group.settle(deliveries.iter().map(Delivery::id), verdict).await {
             tolerate_transient(error)?;
