@@ -1,7 +1,8 @@
-//! The client's sessions, by which a write that is sent again runs at most once.
+//! Client sessions, which ensure that a retried write is applied at most once.
 //!
-//! There is one session for each shard, opened at the first write to it. The core's window records which sequences are
-//! open. This module shares the window among concurrent calls, and closes a sequence when its [`Stamp`] is dropped.
+//! The client has one session per shard, opened on the first write to that shard. kv-core's sequence window tracks
+//! which sequence numbers are in flight. This module shares that window between concurrent calls, and releases a
+//! sequence number when its [`Stamp`] is dropped.
 
 use std::{
     collections::BTreeMap,
@@ -30,29 +31,31 @@ use tokio::{
 
 use crate::model::{error::Result, poison::lock};
 
-/// A caller waits so long for an opening in another runtime, which may have stopped running. Then it begins its own.
+/// How long callers wait for a session that is being opened on another runtime, which may have stopped running. After
+/// that, a caller starts its own attempt.
 const FOREIGN_OPENING_WAIT: Duration = Duration::from_secs(1);
 
-/// The sessions of a client, by shard.
+/// A client's write sessions, indexed by shard.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     shards: Mutex<BTreeMap<ShardId, Arc<ShardSession>>>,
 }
 
 impl Sessions {
-    /// The session with this shard.
+    /// Returns the session state for `shard`, creating an empty one if necessary.
     pub(crate) fn of(&self, shard: ShardId) -> Arc<ShardSession> {
         lock(&self.shards).entry(shard).or_default().clone()
     }
 
-    /// The next stamp of the shard's [current](ShardSession::current) session, if there is one and it has room.
+    /// Takes the next stamp from the shard's [current](ShardSession::current) session. Returns `None` if there is no
+    /// such session or its window is full.
     pub(crate) fn try_stamp(&self, shard: ShardId, restores: u64) -> Option<Stamp> {
         let window = lock(&self.shards).get(&shard)?.current(restores)?;
         let sequence = lock(&window.sequences).take()?;
         Some(Stamp { window, sequence })
     }
 
-    /// Aborts the openings under way.
+    /// Aborts all in-progress attempts to open a session.
     pub(crate) fn close(&self) {
         for opening in lock(&self.shards).values().filter_map(|session| lock(&session.opening).take()) {
             opening.task.abort();
@@ -60,29 +63,29 @@ impl Sessions {
     }
 }
 
-/// The session with one shard, if there is one.
+/// The client's session state for one shard: the current session, if any, and the latest attempt to open one.
 #[derive(Debug, Default)]
 pub(crate) struct ShardSession {
     current: Mutex<Option<Arc<Window>>>,
-    /// The last opening that was begun. It may be complete.
+    /// The most recent attempt to open a session, which may already have finished.
     opening: Mutex<Option<Opening>>,
 }
 
-/// The opening of a session. It runs in a task of its own, and any number of callers wait for it.
+/// An attempt to open a session. It runs in its own task, and any number of callers can wait for it.
 #[derive(Clone, Debug)]
 pub(crate) struct Opening {
-    /// The time at which it ends at the latest.
+    /// The time by which the attempt to open the session finishes at the latest.
     pub(crate) deadline: Instant,
-    /// The result; `None` if the task was cut off.
+    /// Resolves to the result of opening the session, or to `None` if the task was cancelled or panicked.
     pub(crate) window: Shared<BoxFuture<'static, Option<Result<Arc<Window>>>>>,
-    /// The reason for the delay, for callers whose deadline passes first.
+    /// Why the session is not open yet, for the error of a caller whose deadline expires first.
     pub(crate) last_error: LastError,
     task: AbortHandle,
     runtime: runtime::Id,
     began: Instant,
 }
 
-/// Why a session is not open yet, if that is known.
+/// A shared cell holding the latest reason why a session could not be opened, if known.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LastError(Arc<Mutex<Option<Arc<str>>>>);
 
@@ -97,7 +100,8 @@ impl LastError {
 }
 
 impl Opening {
-    /// Starts an opening, which must end by itself before `deadline`.
+    /// Spawns a task that opens a session. The future returned by `open` is responsible for finishing before
+    /// `deadline`.
     pub(crate) fn begin<F>(deadline: Instant, open: impl FnOnce(LastError) -> F) -> Self
     where
         F: Future<Output = Result<Arc<Window>>> + Send + 'static,
@@ -115,7 +119,8 @@ impl Opening {
         }
     }
 
-    /// A share in it for the current caller, if it is still worth a wait.
+    /// Returns a handle with which the current caller can wait for this attempt, or `None` if the attempt has finished
+    /// or timed out.
     fn join(&self) -> Option<Self> {
         let is_foreign = self.runtime != Handle::current().id();
         let deadline = if is_foreign { self.deadline.min(self.began + FOREIGN_OPENING_WAIT) } else { self.deadline };
@@ -124,18 +129,19 @@ impl Opening {
 }
 
 impl ShardSession {
-    /// The session in use, unless the client has noticed more restores than when it was opened.
+    /// Returns the current session, unless the client detected a restore since it was opened. `restores` is the number
+    /// of restores detected so far.
     pub(crate) fn current(&self, restores: u64) -> Option<Arc<Window>> {
         lock(&self.current).clone().filter(|window| window.restores >= restores)
     }
 
-    /// The opening under way. Begins one if there is none.
+    /// Joins the in-progress attempt to open a session, or starts one with `begin` if there is none.
     pub(crate) fn opening(&self, begin: impl FnOnce() -> Opening) -> Opening {
         let mut opening = lock(&self.opening);
         opening.as_ref().and_then(Opening::join).unwrap_or_else(|| opening.insert(begin()).clone())
     }
 
-    /// Makes a newly opened session the current one.
+    /// Installs a newly opened session as the current session, and returns its window.
     pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
         let sequences = Sequences::default();
         let floor = AtomicU64::new(sequences.floor().0);
@@ -150,7 +156,7 @@ impl ShardSession {
         window
     }
 
-    /// Forgets a session that the shard no longer knows, unless it has been replaced already.
+    /// Discards a session that expired on the shard, unless it was already replaced.
     pub(crate) fn expired(&self, session: u64) {
         let mut current = lock(&self.current);
         if current.as_ref().is_some_and(|window| window.session == session) {
@@ -159,29 +165,30 @@ impl ShardSession {
     }
 }
 
-/// A session and its open sequences.
+/// An open session and its window of in-flight sequence numbers.
 #[derive(Debug)]
 pub(crate) struct Window {
     session: u64,
-    /// The restores that the client had noticed at its opening.
+    /// Number of restores that the client had detected when the session was opened.
     restores: u64,
     sequences: Mutex<Sequences>,
-    /// The floor of `sequences`, to be read without their lock.
+    /// A copy of the floor (lowest unanswered sequence number) of `sequences`, which can be read without taking the
+    /// lock.
     floor: AtomicU64,
     capacity_freed: Notify,
 }
 
 impl Window {
-    /// Takes the next sequence, if there is room.
+    /// Takes the next sequence number, or returns `None` if the window is full.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Stamp> {
         let sequence = lock(&self.sequences).take()?;
         Some(Stamp { window: self.clone(), sequence })
     }
 
-    /// Waits until there is room, and takes the next sequence.
+    /// Takes the next sequence number, waiting while the window is full.
     pub(crate) async fn take_when_available(self: &Arc<Self>) -> Stamp {
         loop {
-            // The wait begins before the attempt, so that a sequence that closes in between is not missed.
+            // Register for the notification first, so that a sequence number released in between isn't missed.
             let mut capacity_freed = std::pin::pin!(self.capacity_freed.notified());
             capacity_freed.as_mut().enable();
             if let Some(stamp) = self.take() {
@@ -204,7 +211,8 @@ impl Window {
     }
 }
 
-/// A write's number in its session. Dropping the stamp closes the sequence.
+/// A write's sequence number within its session, which serves as its idempotency key. Dropping the stamp releases the
+/// sequence number.
 #[derive(Debug)]
 pub(crate) struct Stamp {
     window: Arc<Window>,
@@ -212,17 +220,18 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// The session.
+    /// Returns the id of the stamp's session.
     pub(crate) fn session(&self) -> u64 {
         self.window.session
     }
 
-    /// Whether the session is from before the last of these restores.
+    /// Returns whether the stamp's session predates the latest restore, given the number of restores detected so far.
     pub(crate) fn is_before(&self, restores: u64) -> bool {
         self.window.restores < restores
     }
 
-    /// The stamp as a message. The floor is the current one, which may have risen since the last attempt.
+    /// Converts the stamp into its wire message. It carries the session's current floor (lowest unanswered sequence
+    /// number), which may have advanced since the last attempt.
     pub(crate) fn to_wire(&self) -> v1::SessionStamp {
         let floor = self.window.floor.load(Ordering::Acquire);
         v1::SessionStamp { session: self.window.session, sequence: self.sequence.0, floor }

@@ -1,8 +1,8 @@
-//! Keeps a snapshot of a cluster open, and reads from the nodes that have its pins.
+//! Keeps a cluster snapshot open, and sends reads to the nodes that hold its pinned shard states.
 //!
-//! Tasks open the snapshot, renew it, and close it. So a caller that is cancelled leaves nothing open.
+//! Background tasks open, renew and close the snapshot, so a cancelled caller never leaks one.
 //!
-//! Invariant: once a snapshot has ended for any reason, all its reads fail with that reason.
+//! Invariant: once a snapshot is closed or lost for any reason, all reads from it fail with that reason.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,14 +31,15 @@ use crate::model::{
     snapshot::{View, lost},
 };
 
-/// The time between two renewals. Several may fail before the snapshot expires.
+/// Interval between snapshot renewals. Several renewals in a row can fail before the snapshot expires.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
-/// While a read waits, renewals come this often, since their answers tell whether its node was given up.
+/// Interval between snapshot renewals while a read is waiting. The renewal response reveals whether the coordinator has
+/// given up on the node that the read is waiting for.
 const FAST_RENEWAL_PERIOD: Duration = Duration::from_secs(1);
-/// The deadline of a renewal, and of the close.
+/// Timeout for renewing or closing a snapshot at its coordinator.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens a snapshot.
+/// Opens a snapshot of `range`, and spawns a task that keeps renewing it.
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
     let (caller, opened) = oneshot::channel();
     tokio::spawn(run_snapshot(Arc::clone(cluster), range, deadline, caller));
@@ -61,7 +62,7 @@ async fn run_snapshot(
     let pins = Arc::new(pins);
     drop(caller.send(Ok(SnapshotHandle(Arc::clone(&pins)))));
 
-    // Either the caller's runtime or the client's may end first, so each keeps the snapshot.
+    // Either the caller's runtime or the client's may shut down first, so renew the snapshot from both.
     let home = pins.cluster.runtime();
     if home.id() != Handle::current().id() {
         home.spawn(renew_and_close(Arc::clone(&pins)));
@@ -74,11 +75,11 @@ async fn renew_and_close(pins: Arc<Pins>) {
         _ = pins.ended() => {}
         loss = pins.renew_until_lost() => pins.end(loss),
     }
-    // Also after a loss, since the other nodes may still keep their pins.
+    // Close the snapshot even if it was lost, since other nodes may still hold their pins.
     let _or_it_expires = pins.close().await;
 }
 
-/// The application's share of a snapshot.
+/// The application's handle to a snapshot. Dropping it closes the snapshot.
 #[derive(Debug)]
 struct SnapshotHandle(Arc<Pins>);
 
@@ -112,9 +113,9 @@ impl Drop for SnapshotHandle {
 struct Pins {
     cluster: Arc<Cluster>,
     table: SnapshotTable,
-    /// The first reason for which the snapshot has ended.
+    /// The first recorded reason why the snapshot was closed or lost, or `None` while it is open.
     loss: watch::Sender<Option<Loss>>,
-    /// Asks for an early renewal.
+    /// Notified to request an early renewal of the snapshot.
     renew_early: Notify,
     closed: OnceCell<Result<()>>,
 }
@@ -137,7 +138,7 @@ impl Pins {
             return Err(not_applied(convert::mismatch()));
         };
 
-        // A node forgets its pin when the snapshot is lost elsewhere. The coordinator knows why.
+        // A node drops its pin when the snapshot is lost elsewhere, so ask the coordinator for the actual reason.
         if loss == Loss::Unknown {
             let deadline = deadline.min(Instant::now() + COORDINATOR_TIMEOUT);
             if let Ok(SnapshotAnswer::Lost(reason)) = self.ask_coordinator(snapshot_renew_to_wire(id), deadline).await {

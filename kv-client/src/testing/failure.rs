@@ -1,4 +1,5 @@
-//! Selects which operations of a [`MemoryKv`](super::MemoryKv) fail, how, and how often.
+//! Failure injection for [`MemoryKv`](super::MemoryKv): selects which operations fail, how they fail, and how many
+//! times.
 
 use bytes::Bytes;
 use kv_core::{command::Action, range::KeyRange, topic::TopicAction};
@@ -8,8 +9,8 @@ use crate::model::{
     operation::{Operation, Write},
 };
 
-/// Makes operations of a [`MemoryKv`](super::MemoryKv) fail. By default this is the next operation, which then has no
-/// effect.
+/// A rule that injects failures into the operations of a [`MemoryKv`](super::MemoryKv). By default, only the next
+/// operation fails, and it has no effect.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -34,7 +35,7 @@ pub struct Failure {
     takes_effect: bool,
     filter: OperationFilter,
     key: Option<Bytes>,
-    /// Number of operations that still have to fail; `None` for all.
+    /// Number of matching operations that are still to fail, or `None` to fail all of them.
     left: Option<u32>,
 }
 
@@ -53,13 +54,13 @@ enum OperationFilter {
     Watches,
 }
 
-/// A call that may have to fail.
+/// A call that is checked against the failure injection rules.
 #[derive(Clone, Copy)]
 pub(super) enum Target<'a> {
     Operation(&'a Operation),
-    /// The start of a watch.
+    /// Starting a watch on this range.
     Watch(&'a KeyRange),
-    /// The opening of a snapshot.
+    /// Opening a snapshot of this range.
     Snapshot(&'a KeyRange),
 }
 
@@ -79,7 +80,7 @@ impl Target<'_> {
         }
     }
 
-    /// The narrowest choice that includes it.
+    /// Returns the most specific filter that matches this call.
     fn narrowest_filter(self) -> OperationFilter {
         match self {
             Self::Operation(Operation::Get { .. }) => OperationFilter::Gets,
@@ -112,7 +113,8 @@ impl Target<'_> {
 }
 
 impl Failure {
-    /// Makes one operation fail with this kind of error, without effect and with the outcome `NotApplied`.
+    /// Creates a rule that fails one operation with the given error kind. The operation has no effect, and its outcome
+    /// is `NotApplied`.
     pub fn new(kind: ErrorKind) -> Self {
         Self {
             kind,
@@ -124,82 +126,85 @@ impl Failure {
         }
     }
 
-    /// Sets the outcome that the caller of a write is told. The write still has no effect, unless
-    /// [`Failure::after_the_fact`] is set. The outcome of a failed read is always `NotApplied`.
+    /// Sets the outcome that is reported for a failed write. The write still has no effect unless
+    /// [`Failure::after_the_fact`] is set. A failed read always reports `NotApplied`.
     pub fn outcome(mut self, outcome: Outcome) -> Self {
         self.outcome = outcome;
         self
     }
 
-    /// The operation takes effect although it fails. The caller of a write is told that its outcome is unknown.
+    /// Makes the operation take effect even though it returns an error. A write reports its outcome as unknown.
     pub fn after_the_fact(mut self) -> Self {
         self.takes_effect = true;
         self.outcome(Outcome::Unknown)
     }
 
-    /// Only reads of single keys fail.
+    /// Restricts the failure to single-key reads.
     pub fn gets(self) -> Self {
         self.only(OperationFilter::Gets)
     }
 
-    /// Only puts fail, also those that take a lock.
+    /// Restricts the failure to puts, including those that acquire a lock.
     pub fn puts(self) -> Self {
         self.only(OperationFilter::Puts)
     }
 
-    /// Only deletes fail.
+    /// Restricts the failure to deletes.
     pub fn deletes(self) -> Self {
         self.only(OperationFilter::Deletes)
     }
 
-    /// Only renewals fail, also those that keep a lock.
+    /// Restricts the failure to TTL renewals, including those that keep a lock alive.
     pub fn renewals(self) -> Self {
         self.only(OperationFilter::Renewals)
     }
 
-    /// Only increments fail.
+    /// Restricts the failure to increments.
     pub fn increments(self) -> Self {
         self.only(OperationFilter::Increments)
     }
 
-    /// Only transactions fail, also the commits of interactive ones, and the publishes, claims and acknowledgements of topics.
+    /// Restricts the failure to transactions. This includes commits of interactive transactions, and publishes, claims
+    /// and acknowledgements on topics.
     pub fn transactions(self) -> Self {
         self.only(OperationFilter::Transactions)
     }
 
-    /// Only scans fail. Each page counts as one operation.
+    /// Restricts the failure to scans. Each page counts as one operation.
     pub fn scans(self) -> Self {
         self.only(OperationFilter::Scans)
     }
 
-    /// Only the starts of watches fail.
+    /// Restricts the failure to starting a watch.
     pub fn watches(self) -> Self {
         self.only(OperationFilter::Watches)
     }
 
-    /// Only puts, deletes, renewals, increments and transactions fail.
+    /// Restricts the failure to writes: puts, deletes, renewals, increments and transactions.
     pub fn writes(self) -> Self {
         self.only(OperationFilter::Writes)
     }
 
-    /// Only puts, increments, publishes and the transactions that have one fail, as on a disk that is nearly full.
+    /// Restricts the failure to writes that store data, simulating a nearly full disk. These are puts, increments,
+    /// publishes, and transactions that contain any of them.
     pub fn storing_writes(self) -> Self {
         self.only(OperationFilter::StoringWrites)
     }
 
-    /// Only operations on this key fail: also transactions that name it, and scans, snapshots and watches that cover it.
+    /// Restricts the failure to operations on `key`. This includes transactions that involve the key, and scans,
+    /// snapshots and watches whose range covers it.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
     }
 
-    /// This number of matching operations fail.
+    /// Sets the number of matching operations that fail.
     pub fn times(mut self, times: u32) -> Self {
         self.left = Some(times);
         self
     }
 
-    /// All matching operations fail, until [`MemoryKv::heal`](super::MemoryKv::heal).
+    /// Makes all matching operations fail until [`MemoryKv::heal`](super::MemoryKv::heal) is called.
     pub fn always(mut self) -> Self {
         self.left = None;
         self
@@ -210,7 +215,8 @@ impl Failure {
         self
     }
 
-    /// If this operation has to fail, counts it, and returns the error and whether the operation takes effect.
+    /// Checks whether this rule applies to `target`. If so, counts the failure and returns the error, along with
+    /// whether the operation should still take effect.
     pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let fits = match self.filter {
             OperationFilter::All => true,
@@ -227,7 +233,7 @@ impl Failure {
         Some((Error::not_applied(self.kind, "a planned failure").with_outcome(outcome), self.takes_effect))
     }
 
-    /// Whether no further operation will fail.
+    /// Returns whether the rule is used up and won't fail any more operations.
     pub(super) fn is_exhausted(&self) -> bool {
         self.left == Some(0)
     }

@@ -1,11 +1,11 @@
-//! A store in memory, for the tests of applications. [`MemoryKv::client`] gives an ordinary [`Client`] on it.
+//! An in-memory store for testing applications. [`MemoryKv::client`] returns a regular [`Client`] backed by it.
 //!
-//! The store behaves as a cluster of one shard that never fails by itself. [`MemoryKv::fail`] makes operations fail as
-//! they may in a real cluster, so that a test can check how the application handles conflicts, overload and unknown
-//! outcomes. Every write is durable at once, every read is linearizable, and the deadlines of calls never pass.
+//! The store behaves like a single-shard cluster that never fails on its own. [`MemoryKv::fail`] injects the failures
+//! that can occur in a real cluster, so a test can check how the application handles conflicts, overload and unknown
+//! outcomes. Every write is immediately durable, every read is linearizable, and calls never exceed their deadlines.
 //!
-//! Keys expire exactly on time, by Tokio's clock: a test can pause that, or call [`MemoryKv::advance`]. Watches have the
-//! last 16 MiB of changes, or those since [`MemoryKv::forget_history`].
+//! Keys expire exactly on time according to Tokio's clock. A test can pause that clock, or call [`MemoryKv::advance`].
+//! Watch history covers the last 16 MiB of changes, and is cleared by [`MemoryKv::forget_history`].
 
 mod failure;
 mod snapshot;
@@ -38,20 +38,20 @@ use crate::{
 
 pub use failure::Failure;
 
-/// A way for a call to fail.
+/// A fault to inject into a single call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The call is refused, and has no effect.
+    /// The call is rejected with this error kind, and has no effect.
     Refuse(ErrorKind),
-    /// The request is lost: it has no effect, and the call ends as if its deadline had passed. The outcome of a write
-    /// is unknown.
+    /// Simulates a lost request: the operation has no effect, and the call fails with a timeout. A write reports its
+    /// outcome as unknown.
     LoseRequest,
-    /// The answer is lost: the operation takes effect, and the call ends as if its deadline had passed. The outcome of
-    /// a write is unknown.
+    /// Simulates a lost response: the operation takes effect, but the call fails with a timeout. A write reports its
+    /// outcome as unknown.
     LoseAnswer,
 }
 
-/// A store in memory.
+/// An in-memory key-value store for tests, with support for fault injection.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -80,12 +80,12 @@ impl fmt::Debug for MemoryKv {
 struct State {
     store: Store,
     faults: VecDeque<Fault>,
-    /// In the order in which the test added them. Used-up failures are removed.
+    /// The active failure rules, in the order in which the test added them. Exhausted rules are removed.
     failures: Vec<Failure>,
     interruption: Option<Interruption>,
 }
 
-/// See [`MemoryKv::interrupt_after`].
+/// An action scheduled by [`MemoryKv::interrupt_after`] to run before a later operation.
 struct Interruption {
     operations_left: usize,
     action: Box<dyn FnOnce() + Send>,
@@ -98,50 +98,53 @@ impl fmt::Debug for Interruption {
 }
 
 impl MemoryKv {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A client of this store. All clients of a store see the same entries.
+    /// Returns a client backed by this store. All clients of a store see the same entries.
     #[must_use]
     pub fn client(&self) -> Client {
         Client { backend: Backend::local(self.clone()) }
     }
 
-    /// Makes chosen operations fail: see [`Failure`]. If several failures match an operation, the first one added
-    /// applies.
+    /// Adds a rule that makes matching operations fail: see [`Failure`]. If several rules match an operation, the one
+    /// that was added first applies.
     pub fn fail(&self, failure: Failure) {
         self.lock().failures.push(failure);
     }
 
-    /// Removes all failures, faults and interruptions that have not occurred yet.
+    /// Removes all pending failures, faults and interruptions.
     pub fn heal(&self) {
         let mut state = self.lock();
         state.failures.clear();
         state.faults.clear();
         let interruption = state.interruption.take();
-        // The action may own values whose drop uses the store.
+        // Release the lock first, since the action may own values that access the store when dropped.
         drop(state);
         drop(interruption);
     }
 
-    /// Lets so many reads and writes pass, and runs `action` just before the next one. The action may use the store. With
-    /// each number in turn, a test puts a crash or a rival between any two steps of an application. A second call replaces
-    /// the first.
+    /// Schedules `action` to run after the next `operations` reads and writes, just before the following one. The
+    /// action may use the store. Calling this again replaces the pending action.
+    ///
+    /// By trying each value of `operations` in turn, a test can inject a crash or a competing write between any two
+    /// steps of an application.
     pub fn interrupt_after(&self, operations: usize, action: impl FnOnce() + Send + 'static) {
         let _replaced =
             self.lock().interruption.replace(Interruption { operations_left: operations, action: Box::new(action) });
     }
 
-    /// Makes the next call fail, whatever its operation. Faults that were added earlier occur first, one for each call.
+    /// Injects a fault into the next call, regardless of its operation. Multiple faults are queued and consumed in
+    /// order, one per call.
     pub fn fail_next(&self, fault: Fault) {
         self.lock().faults.push_back(fault);
     }
 
-    /// Moves the store's clock forwards, so that keys expire without a wait. Tokio's clock stays as it is: the holder of a
-    /// lock that expires in this way learns of it at its next renewal, like a process that was paused.
+    /// Advances the store's clock, so that keys expire without the test having to wait. Tokio's clock is unaffected, so
+    /// the holder of a lock that expires this way only finds out at its next renewal, like a process that was paused.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -160,7 +163,7 @@ impl MemoryKv {
         store.changed.notify_waiters();
     }
 
-    /// Forgets all changes so far. A watch that has not read up to here gets
+    /// Discards the store's change history. Any watch that hasn't caught up receives
     /// [`Event::HistoryLost`](crate::Event::HistoryLost), and all open snapshots are lost.
     pub fn forget_history(&self) {
         self.lock().store.forget_history();
@@ -182,7 +185,7 @@ impl MemoryKv {
         match state.failure(Target::Operation(&operation)) {
             None => apply(&mut state.store, operation),
             Some((error, happens)) => {
-                // The caller never sees this answer, not even an error.
+                // The caller never sees this result, even if it is an error.
                 if happens {
                     let _answer = apply(&mut state.store, operation);
                 }
@@ -209,7 +212,8 @@ impl LocalStore for MemoryKv {
         }
     }
 
-    /// No planned failure meets a wait, since the application does not see it.
+    /// Waits until messages are available. Failures are never injected here, because this call is not visible to the
+    /// application.
     fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>> {
         Box::pin(async move {
             let changed = self.lock().store.changed.clone();
@@ -231,7 +235,7 @@ impl LocalStore for MemoryKv {
 }
 
 impl State {
-    /// If this call has to fail, returns the error and whether the call takes effect.
+    /// Returns the error to inject into this call, if any, along with whether the call should still take effect.
     fn failure(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let lost = |message: &'static str| {
             let outcome = if target.is_write() { Outcome::Unknown } else { Outcome::NotApplied };

@@ -1,4 +1,4 @@
-//! A snapshot of a [`MemoryKv`], which is a copy of its range.
+//! Snapshots of a [`MemoryKv`], implemented by copying the key range.
 
 use std::sync::Mutex;
 
@@ -17,9 +17,10 @@ use crate::model::{
 #[derive(Debug)]
 pub(super) struct CopiedRange {
     kv: MemoryKv,
-    /// `None` once it is closed.
+    /// The copied entries, or `None` once the snapshot is closed.
     copy: Mutex<Option<Store>>,
-    /// The store's count at the opening.
+    /// The store's `histories_forgotten` count when the snapshot was opened. The snapshot is lost if that count
+    /// changes.
     histories_forgotten: u64,
 }
 

@@ -1,6 +1,7 @@
-//! The entries of a [`MemoryKv`](super::MemoryKv), their deadlines, and the history of their changes.
+//! The storage behind [`MemoryKv`](super::MemoryKv): its entries, their expiry times, and the change history.
 //!
-//! No task expires keys. Each operation and each step of a watch first [expires](Store::expire) those that are due.
+//! There is no background expiry task. Instead, every operation and every step of a watch first
+//! [expires](Store::expire) the keys that are due.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -29,25 +30,27 @@ use crate::model::{
     types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
 };
 
-/// Bytes of the changes that are kept for watches, with [`CHANGE_BYTES`] for each. Beyond it the oldest are forgotten.
+/// Maximum size of the change history kept for watches, counting [`CHANGE_BYTES`] of overhead per change. Beyond this,
+/// the oldest changes are evicted.
 const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 const CHANGE_BYTES: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct Store {
-    /// Each store refuses the watch tokens of every other.
+    /// A random cluster id, which makes each store reject the watch tokens of other stores.
     pub(super) cluster: ClusterId,
     entries: BTreeMap<bytes::Bytes, StoredEntry>,
     pub(super) revision: Revision,
-    /// The store's clock is the time since `created_at`, plus `advanced`. A snapshot's copy has no `created_at`.
+    /// The origin of the store's clock, which reads the time since `created_at` plus `advanced`. `None` in a snapshot's
+    /// copy, whose clock is frozen.
     created_at: Option<Instant>,
     pub(super) advanced: Duration,
     deadlines: BTreeSet<(Duration, Key)>,
-    /// The last changes, up to `revision`, without a gap.
+    /// The most recent changes, contiguous up to `revision`.
     pub(super) history: VecDeque<Event>,
     history_bytes: usize,
     pub(super) histories_forgotten: u64,
-    /// Notified when a watch may have news, or an earlier deadline to wait for.
+    /// Notified when a watch may have new events, or when the next key expiry may have moved earlier.
     pub(super) changed: Arc<Notify>,
 }
 
@@ -94,7 +97,7 @@ impl Store {
         }
     }
 
-    /// Removes the keys that are due, and returns the time until the next one is.
+    /// Removes expired keys, and returns the time until the next key expires, if any.
     pub(super) fn expire(&mut self) -> Option<Duration> {
         loop {
             let (deadline, key) = self.deadlines.first()?.clone();
@@ -115,7 +118,8 @@ impl Store {
         writes.into_iter().for_each(|write| self.write_planned(write));
     }
 
-    /// The time after which a wait must look again even without a change; `None` if it is over.
+    /// Returns how long a wait for messages may sleep before it must recheck, even if the store doesn't change. Returns
+    /// `None` if messages are available now.
     pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
         let next_expiry = self.expire().unwrap_or(Duration::MAX);
         let moment = self.moment();
@@ -133,7 +137,7 @@ impl Store {
         self.histories_forgotten += 1;
     }
 
-    /// A store with the entries of a range, whose clock stands still.
+    /// Returns a copy of the store that contains only the entries in `range`, and whose clock is frozen.
     pub(super) fn copy(&mut self, range: &KeyRange) -> Self {
         let now = self.now();
         self.expire();
@@ -143,7 +147,8 @@ impl Store {
         Self { entries, revision: self.revision, created_at: None, advanced: now, ..Self::default() }
     }
 
-    /// A page of entries, also for a count: the client adds them up, as it does for an older node.
+    /// Returns one page of a scan. Count requests get entries too, which the client totals just as it does for an older
+    /// node.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
         let scan = &request.scan;
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };
@@ -169,7 +174,7 @@ impl Store {
     fn write(&mut self, write: Write) -> Result<Answer> {
         let Write { key, action, condition, return_previous, .. } = write;
         let held = self.entry(&key);
-        // Revision 0 stands for an absent key.
+        // Revision 0 means that the key is absent.
         let current = self.revision_of(&key);
         let holds = match condition {
             Condition::Always => true,
@@ -222,7 +227,7 @@ impl Store {
             return Err(Transaction::too_large().into());
         }
 
-        // Every step that can be refused comes before the writes of keys, so that a refusal leaves them unchanged.
+        // Run every step that can be rejected before writing any keys, so that a rejection leaves them unchanged.
         let sum =
             |(key, by): (Key, i64)| Ok((counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by)?, key));
         let sums: std::result::Result<Vec<_>, Refusal> = transaction.increments.into_iter().map(sum).collect();
@@ -290,7 +295,7 @@ impl Store {
         Some(held)
     }
 
-    /// Gives a change its revision.
+    /// Assigns the next revision to a change, appends the change to the history, and returns the revision.
     fn record(&mut self, kind: EventKind, key: Key, value: Value) -> Revision {
         self.revision = self.revision.next();
         let event = Event { kind, key, revision: self.revision, place: self.revision, value };

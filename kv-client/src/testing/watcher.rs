@@ -1,4 +1,4 @@
-//! The watches of a [`MemoryKv`]. As in a cluster, a watch is only a place in the store's history.
+//! Watches on a [`MemoryKv`]. As in a cluster, a watch is just a position in the store's change history.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use crate::model::{
 struct Watcher {
     range: KeyRange,
     keys_only: bool,
-    /// All changes up to here are told.
+    /// The revision up to which all changes have been delivered.
     after: Revision,
-    /// The first key that is not listed yet.
+    /// The first key that the initial listing hasn't delivered yet, or `None` if no listing is in progress.
     unlisted: Option<Bytes>,
 }
 
-/// Starts a watch. Returns its first token, and its news from there on.
+/// Starts a watch. Returns its initial token and the stream of updates that follow it.
 pub(super) fn follow(kv: MemoryKv, store: &mut Store, subscription: Subscription) -> Result<(WatchToken, Feed)> {
     let Subscription { range, start, keys_only } = subscription;
     store.expire();
@@ -52,7 +52,7 @@ impl Watcher {
         let began = Instant::now();
         let changed = kv.lock().store.changed.clone();
         loop {
-            // From now on a change wakes this watch, even while it reads the store.
+            // Subscribe first, so that a change made while this watch reads the store still wakes it.
             let changed = changed.notified();
             let quiet = Duration::from_micros(PROGRESS_MICROS).saturating_sub(began.elapsed());
             let due = {
@@ -71,7 +71,7 @@ impl Watcher {
         WatchToken::at(store.cluster, &self.range, self.after, self.unlisted.clone())
     }
 
-    /// The next news, if there is any. Moves the place behind it.
+    /// Returns the watch's next update, if any, and advances its position past that update.
     fn news(&mut self, store: &Store) -> Option<News> {
         let behind = store.revision.0.checked_sub(self.after.0).and_then(|behind| usize::try_from(behind).ok());
         let Some(first) = behind.and_then(|behind| store.history.len().checked_sub(behind)) else {
@@ -92,7 +92,8 @@ impl Watcher {
         }
         let has_moved = std::mem::replace(&mut self.after, store.revision) != store.revision;
         let unlisted = self.unlisted.clone()?;
-        // The tokens between listed entries build on the token before them, which must have the present revision.
+        // Tokens between listed entries are derived from the preceding token, so first emit a token that has the
+        // current revision.
         Some(if has_moved { News::Events(Vec::new()) } else { self.list(store, unlisted) })
     }
 

@@ -1,12 +1,13 @@
-//! Tells binary lines from text. It judges only bytes that have arrived, so a slow pipe holds no line back.
+//! Distinguishes binary lines from text. It only inspects bytes that have already arrived, so a slow pipe never delays
+//! a line.
 
-/// Follows an input, and notices its first binary line before any byte of that line is given out.
+/// Monitors an input stream and detects its first binary line, before any byte of that line is returned to the reader.
 #[derive(Debug, Default)]
 pub(super) struct BinaryDetector {
     has_found: bool,
-    /// So many of the coming bytes are known to be text.
+    /// Number of upcoming bytes that are already known to be text.
     text_bytes: usize,
-    /// The bytes that were judged last did not end with a LF.
+    /// Whether the most recently inspected bytes ended in the middle of a line, without an LF.
     is_within_line: bool,
 }
 
@@ -15,7 +16,8 @@ impl BinaryDetector {
         self.has_found
     }
 
-    /// Passes the first of the bytes that have arrived. It looks ahead as far as the next LF.
+    /// Advances the detector by one byte, the first byte of `arrived`. Looks ahead as far as the next LF to check for
+    /// binary data.
     pub(super) fn pass_first(&mut self, arrived: &[u8]) {
         if self.has_found {
             return;
@@ -25,7 +27,8 @@ impl BinaryDetector {
             let part = arrived.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
             let has_end = part.ends_with(b"\n");
 
-            // A part of a line may begin or end within a character. Old files with CR alone are seldom UTF-8.
+            // Only validate UTF-8 for whole lines, since a partial line may start or end in the middle of a character.
+            // Old files with CR-only line endings are rarely UTF-8.
             let is_whole_line = has_end && !self.is_within_line;
             let has_control = part.iter().any(|byte| is_control(u16::from(*byte)));
             self.has_found = has_control || (is_whole_line && str::from_utf8(part).is_err());
@@ -37,19 +40,22 @@ impl BinaryDetector {
     }
 }
 
-/// Whether the first line of an input is text in UTF-16, and not binary data that has a zero among its first two bytes.
+/// Returns whether the first line of an input is UTF-16 text without a byte-order mark, as opposed to binary data that
+/// happens to have a zero in its first two bytes.
 pub(super) fn is_unmarked_utf16(first: &[u8], unit: fn([u8; 2]) -> u16) -> bool {
     let (pairs, odd) = first.as_chunks();
     let units: Vec<_> = pairs.iter().copied().map(unit).collect();
 
     match units.iter().position(|unit| matches!(unit, 0x0a | 0x0d)) {
         Some(end) => !units[..end].iter().any(|unit| is_control(*unit)) && String::from_utf16(&units[..end]).is_ok(),
-        // Nearly any two bytes are a character, so without a line end only the zeros of Latin letters are evidence.
+        // Almost any two bytes form a valid character, so without a line ending the only evidence is the zero byte of
+        // each Latin letter.
         None => odd.is_empty() && units.iter().all(|unit| *unit <= 0xff && !is_control(*unit)),
     }
 }
 
-/// Whether no text has this character. Texts do have tabs, line ends, form feeds, and the escapes of colours.
+/// Returns whether `unit` is a control character that doesn't occur in text. Tabs, line endings, form feeds and ESC
+/// (for colour codes) are allowed.
 fn is_control(unit: u16) -> bool {
     unit < 0x20 && !matches!(unit, 0x09 | 0x0a | 0x0c | 0x0d | 0x1b)
 }

@@ -1,4 +1,5 @@
-//! Reads dates and times of day, as RFC 3339 and `date` write them. A time without an offset is in UTC.
+//! Parses dates and times in the formats written by RFC 3339 and the `date` command. A time without an offset is
+//! interpreted as UTC.
 
 use std::{
     ops::RangeInclusive,
@@ -7,7 +8,8 @@ use std::{
 
 use super::pasted;
 
-/// Reads a day, a minute or a second, such as `2027-01-31` or `2027-01-31T03:00+01:00`. Returns its first and its last second.
+/// Parses a timestamp with day, minute or second precision, such as `2027-01-31` or `2027-01-31T03:00+01:00`. Returns
+/// the first and last second of the period that it denotes, or `None` if it is invalid.
 #[must_use]
 pub fn date(typed: &str) -> Option<RangeInclusive<SystemTime>> {
     let text = pasted::text(typed).to_ascii_uppercase();
@@ -17,7 +19,7 @@ pub fn date(typed: &str) -> Option<RangeInclusive<SystemTime>> {
     let clock = &after_day[..after_day.len() - zone.len()];
 
     let (left_out, further_seconds) = match clock.len() {
-        // In `2027-01-31-03:00` the dash more likely stands before a time of day than before an offset.
+        // Reject `2027-01-31-03:00`, where the dash is more likely to introduce a time of day than an offset.
         0 if zone.starts_with('-') => return None,
         0 => ("00:00:00", 24 * 3_600 - 1),
         5 => (":00", 59),
@@ -30,7 +32,7 @@ pub fn date(typed: &str) -> Option<RangeInclusive<SystemTime>> {
         zone => match zone.split_at_checked(1)? {
             ("+", digits) => local - offset(digits)?,
             ("-", digits) => local + offset(digits)?,
-            // The query of a URL turns a plus into a space.
+            // In a URL query string, a plus sign is decoded as a space.
             _ if rest.starts_with('T') => local - offset(zone)?,
             _ => return None,
         },
@@ -39,7 +41,7 @@ pub fn date(typed: &str) -> Option<RangeInclusive<SystemTime>> {
     Some(first..=first + Duration::from_secs(further_seconds))
 }
 
-/// Reads `01:00`, `0100` or `01`.
+/// Parses an unsigned UTC offset in the form `01:00`, `0100` or `01`.
 fn offset(text: &str) -> Option<Duration> {
     let (hours, rest) = text.split_at_checked(2)?;
     let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };

@@ -1,4 +1,4 @@
-//! Turns a text of any length into UTF-8 with line feeds, and holds only a buffer of it.
+//! A streaming decoder that converts text of any length into UTF-8 with LF line endings, using a bounded buffer.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read, Take};
 
@@ -6,54 +6,56 @@ use memchr::memchr;
 
 use super::binary::{BinaryDetector, is_unmarked_utf16};
 
-/// Stands for a unit that is no UTF-16. It is no UTF-8 either, so whoever checks the bytes refuses them.
+/// The byte emitted in place of an invalid UTF-16 code unit. It is never valid in UTF-8, so later validation rejects
+/// the output.
 const NO_TEXT: u8 = 0xff;
-/// The buffer for a text.
+/// Size of the read buffer for text input.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// One step reads at most so many bytes of UTF-16: the LF behind a CR, and a pair of units.
+/// Maximum number of UTF-16 input bytes consumed to produce one output byte: the LF after a CR, plus a surrogate pair.
 const UTF16_STEP_BYTES_MAX: usize = 6;
 
-/// Makes a unit of UTF-16 from its bytes.
+/// A function that assembles a UTF-16 code unit from two bytes, in either little-endian or big-endian order.
 type ByteOrder = fn([u8; 2]) -> u16;
 
-/// The bytes of an input as UTF-8. They are not checked, and a byte-order mark stays.
+/// Decodes UTF-8 or UTF-16 input into UTF-8 bytes with LF line endings. The output is not validated, and a byte-order
+/// mark is preserved.
 #[derive(Debug)]
 pub struct Decoder<R> {
     input: BufReader<Chain<Cursor<Vec<u8>>, R>>,
-    /// `None` unless the input is UTF-16.
+    /// The input's byte order if it is UTF-16, otherwise `None`.
     unit: Option<ByteOrder>,
-    /// `None` if the input must be text.
+    /// Detects binary lines in the input, or `None` if the input is always treated as text.
     detector: Option<BinaryDetector>,
-    /// A unit that was read in search of the second half of a pair.
+    /// A code unit that was read ahead while looking for the second half of a surrogate pair.
     ahead: Option<Unit>,
-    /// The rest of the last character, in reverse.
+    /// The UTF-8 bytes of the current character that haven't been returned yet, in reverse order.
     rest: Vec<u8>,
-    /// The last line ended with CR, so a LF that follows ends no line.
+    /// Whether the previous byte was a CR, in which case a following LF belongs to the same line ending.
     is_after_return: bool,
-    /// The first unit that was no UTF-16.
+    /// The first invalid UTF-16 code unit in the input, if any.
     pub(super) first_wrong: Option<Unit>,
 }
 
-/// A unit of UTF-16.
+/// A UTF-16 code unit read from the input.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Unit {
     Whole(u16),
-    /// The input ends after its first byte.
+    /// A truncated code unit: the input ended after its first byte.
     Half,
 }
 
 impl<R: Read> Decoder<Take<R>> {
-    /// For lines that may be binary. From the first [binary](Self::is_binary) line on, all bytes pass unchanged. It waits
-    /// for no input behind the first line.
+    /// Creates a decoder for input whose lines may be binary. Starting with the first [binary](Self::is_binary) line,
+    /// all bytes are passed through unchanged. This constructor doesn't wait for any input beyond the first line.
     ///
     /// # Errors
-    /// Those of the input.
+    /// Fails if reading the input fails.
     pub fn text_or_binary(input: R, buffer_bytes: usize) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(buffer_bytes, input);
         let mut first = Vec::new();
         let rest_bytes = loop {
             let part = fill(&mut input)?;
-            // A terminal would wait for a second Ctrl-D.
+            // Don't read again after EOF, or a terminal would wait for a second Ctrl-D.
             if part.is_empty() {
                 break 0;
             }
@@ -76,8 +78,8 @@ impl<R: Read> Decoder<Take<R>> {
 }
 
 impl<R: Read> Decoder<R> {
-    /// Recognizes the encoding by the first bytes, which the caller has taken from the input: two or more, unless it is
-    /// shorter.
+    /// Creates a decoder for text input, detecting the encoding from `first`. These are bytes that the caller already
+    /// read from the input, and there must be at least two unless the input is shorter.
     pub fn new(first: Vec<u8>, rest: R) -> Self {
         let unit = byte_order(&first);
         Self::of(BufReader::with_capacity(BUFFER_BYTES, Cursor::new(first).chain(rest)), unit, None)
@@ -91,26 +93,27 @@ impl<R: Read> Decoder<R> {
         Self { input, unit, detector, ahead: None, rest: Vec::new(), is_after_return: false, first_wrong: None }
     }
 
-    /// Whether the present line or an earlier one is no text: it has a control character, or is no UTF-8.
+    /// Returns whether the current line or an earlier one is binary, meaning that it contains a control character or is
+    /// not valid UTF-8.
     pub fn is_binary(&self) -> bool {
         self.detector.as_ref().is_some_and(BinaryDetector::has_found)
     }
 
-    /// Whether the next byte may need a read, which can wait or fail.
+    /// Returns whether getting the next byte may require reading from the input, which can block or fail.
     pub fn may_wait(&self) -> bool {
         let needed = if self.is_utf16() { UTF16_STEP_BYTES_MAX } else { 1 + usize::from(self.is_after_return) };
         self.input.buffer().len() < needed
     }
 
-    /// Whether the input is UTF-16.
+    /// Returns whether the input was detected as UTF-16.
     pub fn is_utf16(&self) -> bool {
         self.unit.is_some()
     }
 
-    /// The next byte; `None` at the end.
+    /// Returns the next decoded byte, or `None` at the end of the input.
     ///
     /// # Errors
-    /// Those of the input.
+    /// Fails if reading the input fails.
     pub fn next_byte(&mut self) -> io::Result<Option<u8>> {
         loop {
             let byte = match self.unit {
@@ -130,16 +133,16 @@ impl<R: Read> Decoder<R> {
         }
     }
 
-    /// Appends the bytes that [`Self::next_byte`] would give, as far as they have arrived. It waits only for the first one,
-    /// and appends none at the end.
+    /// Appends to `text` the bytes that [`Self::next_byte`] would return, for as much input as has already arrived.
+    /// Blocks only for the first byte, and appends nothing at the end of the input.
     ///
     /// # Errors
-    /// Those of the input.
+    /// Fails if reading the input fails.
     pub fn read_arrived(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
         loop {
             text.extend(self.next_byte()?);
 
-            // Up to the next CR, a text in UTF-8 stays as it is.
+            // Fast path: UTF-8 text needs no conversion up to the next CR.
             if !self.is_utf16() && self.detector.is_none() && !self.is_after_return {
                 let arrived = self.input.buffer();
                 let length = memchr(b'\r', arrived).unwrap_or(arrived.len());
@@ -192,17 +195,18 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-/// The byte order that the first bytes of a text show, if it is UTF-16.
+/// Detects UTF-16 from the first bytes of a text and returns its byte order, or `None` if it is not UTF-16.
 fn byte_order(first: &[u8]) -> Option<ByteOrder> {
     match first {
-        // Without a byte-order mark: our files begin with an ASCII character, which takes a zero byte in UTF-16.
+        // This also works without a byte-order mark, because our files start with an ASCII character, which has a zero
+        // byte in UTF-16.
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(u16::from_le_bytes),
         [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(u16::from_be_bytes),
         _ => None,
     }
 }
 
-/// As [`BufRead::fill_buf`], but it reads again after a signal.
+/// Fills the buffer like [`BufRead::fill_buf`], but retries if the read is interrupted by a signal.
 fn fill<R: Read>(input: &mut BufReader<R>) -> io::Result<&[u8]> {
     while let Err(error) = input.fill_buf() {
         if error.kind() != io::ErrorKind::Interrupted {

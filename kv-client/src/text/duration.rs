@@ -1,4 +1,4 @@
-//! Reads times as people type them.
+//! Parses human-written durations.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use kv_core::types::Ttl;
 
 const SECOND: u128 = 1_000_000_000;
 
-/// The names of a unit, and its nanoseconds.
+/// A unit of time: its accepted spellings, and its length in nanoseconds.
 type Unit = (&'static [&'static str], u128);
 
 const UNITS: [Unit; 8] = [
@@ -20,23 +20,23 @@ const UNITS: [Unit; 8] = [
     (&["w", "wk", "wks", "week", "weeks"], 604_800 * SECOND),
 ];
 
-/// Average months and years, which only [`loose_duration`] reads.
+/// Months and years of average length, which only [`loose_duration`] accepts.
 const CALENDAR_UNITS: [Unit; 2] =
     [(&["M", "month", "months"], 2_630_016 * SECOND), (&["y", "yr", "yrs", "year", "years"], 31_557_600 * SECOND)];
 
-/// Reads a time: `30s`, `250ms`, `1h30m`, `1.5h`, `7d`, or `90` for seconds.
+/// Parses a duration such as `30s`, `250ms`, `1h30m`, `1.5h` or `7d`. A bare number such as `90` means seconds.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message if `text` is not a valid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
     parse(text, &[])
 }
 
-/// The same as [`duration`], but it also reads what is more often a typing error: months (`1M`), years, and spaces within a
-/// number. It is for the options that released versions read in this way.
+/// Parses a duration like [`duration`], but also accepts forms that are more often typos: months (`1M`), years, and
+/// spaces within a number. Use it for options that accepted these forms in released versions.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message if `text` is not a valid duration.
 pub fn loose_duration(text: &str) -> Result<Duration, String> {
     let mut joined = String::new();
     for word in text.split_whitespace() {
@@ -48,16 +48,16 @@ pub fn loose_duration(text: &str) -> Result<Duration, String> {
     parse(&joined, &CALENDAR_UNITS)
 }
 
-/// Reads a time to live.
+/// Parses a time to live (TTL).
 ///
 /// # Errors
-/// If it is no time, or not one that a key can have.
+/// Fails if the text is not a duration, or is outside the range allowed for a key's TTL.
 pub fn ttl(typed: &str) -> Result<Duration, String> {
     let time = duration(typed)?;
     Ttl::from_millis(millis(time)).map(|_| time).map_err(|error| error.message().to_owned())
 }
 
-/// The whole milliseconds of a time.
+/// Converts a duration to whole milliseconds, rounding down and saturating at `u64::MAX`.
 #[must_use]
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
@@ -87,7 +87,7 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
     let mut rest = text;
     let mut sum = 0_u128;
     while !rest.is_empty() {
-        // `1m.30s` does not mean a minute and 0.3 seconds.
+        // Don't interpret `1m.30s` as one minute and 0.3 seconds.
         if rest.starts_with('.') && rest != text {
             return Err("a point can't follow a unit".to_owned());
         }
@@ -105,7 +105,8 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
     Ok(sum)
 }
 
-/// The characters at the beginning that belong, and the rest behind any white space.
+/// Splits `text` into the leading characters that satisfy `belongs` and the remainder, with leading whitespace removed
+/// from the remainder.
 fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     let (head, tail) = text.split_at(text.find(|character| !belongs(character)).unwrap_or(text.len()));
     (head, tail.trim_start())
@@ -120,7 +121,8 @@ fn unit_nanos(unit: &str, more_units: &[Unit]) -> Result<u128, String> {
     })
 }
 
-/// A decimal number times a unit, rounded up. `None` unless the number has a digit, and at most one point.
+/// Multiplies a decimal number by `unit`, rounding up. Returns `None` if the number is a lone decimal point or has more
+/// than one.
 fn times(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if fraction.contains('.') || number == "." {

@@ -1,9 +1,9 @@
-//! Reads what people write: text files, however an editor has saved them, [times](duration()), [dates](date()),
-//! [numbers](number()) and [sizes](size()).
+//! Parses human-written input: text files in the encodings that editors commonly use, [durations](duration()),
+//! [dates](date()), [numbers](number()) and [sizes](size()).
 //!
-//! Windows tools write UTF-16 (`>` of PowerShell), put a byte-order mark before UTF-8, and end lines with CR LF. Very
-//! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
-//! their bytes: such a file is refused, with the line and the byte.
+//! Windows tools write UTF-16 (PowerShell's `>`, for example), prefix UTF-8 with a byte-order mark, and end lines with
+//! CR LF. Very old tools end lines with just CR. All of these decode to the same text. Other encodings can't be
+//! identified from their bytes, so such files are rejected with an error that gives the line and the offending byte.
 
 mod binary;
 mod date;
@@ -24,7 +24,7 @@ pub use self::{
     size::{NotSize, exact_size, size, size_as},
 };
 
-/// Bytes for people: escaped if they contain anything unprintable.
+/// Formats bytes for display, escaping them if they are not valid UTF-8 or contain control characters.
 #[must_use]
 pub fn shown(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
@@ -33,13 +33,15 @@ pub fn shown(bytes: &[u8]) -> String {
     }
 }
 
-/// The name of a file for people, escaped like [`shown`]. With `Path::display` a terminal would obey its control characters.
+/// Formats a path for display, escaped as by [`shown`]. `Path::display` would pass control characters through to the
+/// terminal.
 #[must_use]
 pub fn shown_path(path: impl AsRef<Path>) -> String {
     shown(path.as_ref().as_os_str().as_encoded_bytes())
 }
 
-/// A message with all control characters escaped but line feeds and tabs. Errors of libraries quote names as they are.
+/// Escapes all control characters in `message` except line feeds and tabs. This is needed because errors from libraries
+/// quote names verbatim.
 #[must_use]
 pub fn shown_lines(message: &str) -> String {
     let mut lines = String::with_capacity(message.len());
@@ -53,25 +55,26 @@ pub fn shown_lines(message: &str) -> String {
     lines
 }
 
-/// Whether an argument of this process has a control character. clap would quote it as it is, between its own colours.
+/// Returns whether any command-line argument of this process contains a control character. clap would print such an
+/// argument verbatim, mixed in with its own colour codes.
 #[must_use]
 pub fn arguments_have_controls() -> bool {
     std::env::args_os().any(|argument| argument.to_string_lossy().contains(char::is_control))
 }
 
-/// The error for bytes that are neither UTF-8 nor UTF-16.
+/// The error returned for input that is neither valid UTF-8 nor valid UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {what}; save the file as UTF-8")]
 pub struct NotText {
-    /// The line of the first wrong byte, from 1.
+    /// The 1-based line number of the first invalid byte.
     line: usize,
     what: String,
 }
 
-/// Decodes a text file. The result has no byte-order mark, and all its lines end with a line feed.
+/// Decodes the contents of a text file, removing a leading byte-order mark and normalizing line endings to LF.
 ///
 /// # Errors
-/// If it is neither UTF-8 nor UTF-16.
+/// Fails if the contents are neither valid UTF-8 nor valid UTF-16.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let (first, rest) = bytes.split_at(bytes.len().min(2));
     let mut decoder = Decoder::new(first.to_vec(), rest);

@@ -1,4 +1,4 @@
-//! Reads whole numbers as people type and paste them.
+//! Parses integers that were typed or pasted by a user.
 
 use std::{
     fmt::Display,
@@ -10,10 +10,11 @@ use std::{
 
 use super::{duration::duration, pasted};
 
-/// Reads a whole number. `_` may part its digits. A comma or a point could be a decimal one, and is refused.
+/// Parses an integer, allowing `_` as a digit separator. Commas and points are rejected because they could be decimal
+/// separators.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message if the text is not a valid `T`.
 pub fn number<T: FromStr<Err = ParseIntError>>(typed: &str) -> Result<T, String> {
     let text = pasted::text(typed).replace('_', "");
     text.parse().map_err(|error: ParseIntError| {
@@ -27,10 +28,10 @@ pub fn number<T: FromStr<Err = ParseIntError>>(typed: &str) -> Result<T, String>
     })
 }
 
-/// Reads a whole number from 1.
+/// Parses a positive integer.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message if the text is not an integer of at least 1.
 pub fn positive(typed: &str) -> Result<u64, String> {
     match number(typed)? {
         0 => Err("write a whole number from 1".to_owned()),
@@ -38,7 +39,7 @@ pub fn positive(typed: &str) -> Result<u64, String> {
     }
 }
 
-/// A parser for a whole number within these bounds.
+/// Returns a parser that accepts integers within `bounds`.
 pub fn number_within<T>(bounds: RangeInclusive<T>) -> impl Fn(&str) -> Result<T, String> + Clone
 where
     T: FromStr<Err = ParseIntError> + PartialOrd + Display + Clone,
@@ -49,18 +50,18 @@ where
     }
 }
 
-/// Reads a setting that counts milliseconds: `50`, `50ms` or `2s`.
+/// Parses a setting measured in milliseconds, given as a bare number or a duration: `50`, `50ms` or `2s`.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message unless the text is a whole number of milliseconds that fits in `T`.
 pub fn whole_millis<T: TryFrom<u128>>(typed: &str) -> Result<T, String> {
     whole_units(typed, Duration::from_millis(1), "milliseconds")
 }
 
-/// Reads a setting that counts minutes: `10`, `10m` or `1h`.
+/// Parses a setting measured in minutes, given as a bare number or a duration: `10`, `10m` or `1h`.
 ///
 /// # Errors
-/// The reason, for people.
+/// Returns a human-readable message unless the text is a whole number of minutes that fits in a `u64`.
 pub fn whole_minutes(typed: &str) -> Result<u64, String> {
     whole_units(typed, Duration::from_secs(60), "minutes")
 }

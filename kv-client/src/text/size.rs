@@ -1,32 +1,32 @@
-//! Reads sizes as people write them: `512MiB`, `512 mib`, or a plain number of bytes.
+//! Parses human-written byte sizes, such as `512MiB`, `512 mib` or a plain number of bytes.
 //!
-//! `MB` and `M` are refused, since people mean two things by them. So are a comma and a point, which could be a decimal one or
-//! part thousands.
+//! `MB` and `M` are rejected because they are ambiguous between decimal and binary units. Commas and points are also
+//! rejected, since they could be either decimal or thousands separators.
 
-/// Each unit is 1,024 times the one before.
+/// The size units, each 1,024 times the previous one.
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-/// The reason why a text is no size.
+/// The error returned when a byte size can't be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSize {
-    /// It is no whole number, or its unit is like none that is known.
+    /// The number is not a non-negative integer, or the unit doesn't resemble any known unit.
     #[error("write a whole number of bytes, or one with KiB, MiB, GiB or TiB, as in `512MiB`")]
     Malformed,
-    /// Its unit only begins like a known one, as `MB` does.
+    /// The unit is not supported, but starts with the same letter as a supported one (`MB`, for example).
     #[error("the units are B, KiB, MiB, GiB and TiB; did you mean `{}`?", exact_size(*.nearest))]
     OtherUnit {
-        /// The bytes that it would be with that known unit.
+        /// The size in bytes if the similar supported unit was intended.
         nearest: u64,
     },
-    /// It is more than the setting can hold.
+    /// The size is too large for the setting.
     #[error("this size is too great")]
     TooGreat,
 }
 
-/// Reads a size, and returns its bytes. The unit may have any case, and `_` may part the digits.
+/// Parses a size into a number of bytes. The unit is case-insensitive, and `_` is allowed as a digit separator.
 ///
 /// # Errors
-/// If the text is no size.
+/// Fails if the text is not a valid size.
 pub fn size(text: &str) -> Result<u64, NotSize> {
     let text = text.trim();
     let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
@@ -36,22 +36,22 @@ pub fn size(text: &str) -> Result<u64, NotSize> {
     })?;
     let Some(initial) = unit.chars().next() else { return Ok(number) };
 
-    // The first letter chooses the unit, so that a near miss can be told what to write.
+    // Select the unit by its first letter, so that a near miss gets a suggested correction.
     let power = UNITS.iter().position(|known| known.starts_with(initial.to_ascii_uppercase()));
     let power = power.ok_or(NotSize::Malformed)?;
     let bytes = number.checked_mul(1 << (10 * power)).ok_or(NotSize::TooGreat)?;
     if unit.eq_ignore_ascii_case(UNITS[power]) { Ok(bytes) } else { Err(NotSize::OtherUnit { nearest: bytes }) }
 }
 
-/// The same as [`size`], for a narrower type.
+/// Parses a size like [`size`], into a narrower integer type.
 ///
 /// # Errors
-/// If the text is no size, or one that the type can't hold.
+/// Fails if the text is not a valid size, or if the size doesn't fit in `T`.
 pub fn size_as<T: TryFrom<u64>>(text: &str) -> Result<T, NotSize> {
     T::try_from(size(text)?).map_err(|_| NotSize::TooGreat)
 }
 
-/// Bytes in the greatest unit that divides them, so that [`size`] reads them back exactly.
+/// Formats a byte count using the largest unit that divides it evenly, so that [`size`] parses it back exactly.
 #[must_use]
 pub fn exact_size(bytes: u64) -> String {
     if bytes == 0 {

@@ -1,4 +1,4 @@
-//! Parts of programs that are built on the client. The client itself uses none of them.
+//! Components for tools that are built on top of the client. The client itself doesn't use any of them.
 
 #[cfg(feature = "console")]
 pub mod console;

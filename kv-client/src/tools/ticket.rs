@@ -1,6 +1,6 @@
-//! The tickets of WebSockets: their keys, and the rights that are stored there.
+//! WebSocket authentication tickets: the keys under which they are stored, and the permissions stored in those keys.
 //!
-//! The cluster stores only a ticket's hash, so neither a backup nor a reader of `tickets/` learns a ticket.
+//! The cluster only stores a ticket's hash, so neither a backup nor read access to `tickets/` reveals the ticket.
 
 use std::ops::RangeInclusive;
 
@@ -15,40 +15,42 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The prefix of all tickets' keys.
+/// The key prefix under which all tickets are stored.
 pub const TICKETS: &str = "tickets/";
-/// The longest JSON of a ticket's rights. A socket server keeps the rights of each socket.
+/// Maximum size of a ticket's permissions, encoded as JSON. A WebSocket server holds the permissions of every open
+/// socket.
 pub const RIGHTS_BYTES_MAX: usize = 8 * 1024;
-/// 256 bits take 43 characters in base64.
+/// The allowed length of a ticket in bytes. The minimum is the length of 256 bits in base64.
 const TICKET_BYTES: RangeInclusive<usize> = 43..=128;
 const USER_BYTES: RangeInclusive<usize> = 1..=128;
 
-/// The rights of a ticket. An absent right allows nothing.
+/// The permissions that a ticket grants. An omitted field grants nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rights {
-    /// The application's name for the holder. It becomes the key of each message that the holder publishes.
+    /// The application's name for the ticket holder. It is used as the key of every message that the holder publishes.
     pub user: String,
-    /// Whether the ticket is a backend's, and allows every call.
+    /// Whether the ticket allows every call, as is intended for backend services.
     pub all: bool,
-    /// The topics that the holder may read. A final `*` stands for any further characters.
+    /// The topics that the holder may subscribe to. A trailing `*` matches any suffix.
     pub subscribe: Vec<String>,
-    /// The topics to which the holder may append.
+    /// The topics that the holder may publish to. A trailing `*` matches any suffix.
     pub publish: Vec<String>,
-    /// The prefixes of the keys that the holder may read.
+    /// The key prefixes that the holder may read.
     pub read: Vec<String>,
-    /// The prefixes of the keys that the holder may write.
+    /// The key prefixes that the holder may write.
     pub write: Vec<String>,
-    /// Single keys that the holder may read. Release 0.1.4 refuses a ticket with this field, so an empty one is omitted.
+    /// Individual keys that the holder may read. Omitted from the JSON when empty, because release 0.1.4 rejects
+    /// tickets that have this field.
     #[serde(alias = "readKeys", skip_serializing_if = "Vec::is_empty")]
     pub read_keys: Vec<String>,
-    /// Single keys that the holder may write.
+    /// Individual keys that the holder may write.
     #[serde(alias = "writeKeys", skip_serializing_if = "Vec::is_empty")]
     pub write_keys: Vec<String>,
 }
 
 impl Rights {
-    /// Checks the rights, and says what to change.
+    /// Validates the permissions. The error message explains what to change.
     pub fn check(&self) -> Result<(), String> {
         if !USER_BYTES.contains(&self.user.len()) || self.user.contains(char::is_control) {
             return Err("a ticket needs a `user` of 1 to 128 bytes, without control characters".to_owned());
@@ -79,26 +81,26 @@ impl Rights {
         Ok(())
     }
 
-    /// Whether the holder may subscribe to this topic, and read its history.
+    /// Returns whether the holder may subscribe to `topic` and read its history.
     #[must_use]
     pub fn may_subscribe(&self, topic: &str) -> bool {
         self.all || matches(&self.subscribe, topic)
     }
 
-    /// Whether the holder may publish to this topic.
+    /// Returns whether the holder may publish to `topic`.
     #[must_use]
     pub fn may_publish(&self, topic: &str) -> bool {
         self.all || matches(&self.publish, topic)
     }
 
-    /// Whether the holder may read all keys of this range.
+    /// Returns whether the holder may read every key in `range`.
     #[must_use]
     pub fn may_read(&self, range: &KeyRange) -> bool {
         let is_named = range.is_single() && self.read_keys.iter().any(|key| range.from == key.as_bytes());
         self.all || is_named || self.read.iter().any(|prefix| range.is_within(prefix.as_bytes()))
     }
 
-    /// Whether the holder may write this key.
+    /// Returns whether the holder may write `key`.
     #[must_use]
     pub fn may_write(&self, key: &[u8]) -> bool {
         let is_named = self.write_keys.iter().any(|named| named.as_bytes() == key);
@@ -115,12 +117,13 @@ fn matches(patterns: &[String], topic: &str) -> bool {
     patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == topic, |start| topic.starts_with(start)))
 }
 
-/// Raw access to these keys would bypass the other rights.
+/// Returns whether `prefix` overlaps the keys that store topics or tickets. Raw access to those keys would bypass the
+/// other permissions.
 fn is_reserved(prefix: &str) -> bool {
     [TOPICS, TICKETS].iter().any(|reserved| reserved.starts_with(prefix) || prefix.starts_with(reserved))
 }
 
-/// A new ticket: 256 random bits, as hexadecimal digits.
+/// Generates a new ticket: 256 random bits, encoded as hexadecimal.
 #[must_use]
 pub fn generate() -> String {
     let mut bits = [0; 32];
@@ -128,7 +131,8 @@ pub fn generate() -> String {
     hex(&bits)
 }
 
-/// The key that stores the rights of a ticket. The error does not quote the ticket.
+/// Returns the key that stores a ticket's permissions, which is derived from the ticket's SHA-256 hash. Fails if the
+/// ticket has an invalid length, with an error that doesn't include the ticket.
 pub fn key_of(ticket: &str) -> Result<String, String> {
     if !TICKET_BYTES.contains(&ticket.len()) {
         return Err("a ticket has 43 to 128 characters; give its whole text".to_owned());

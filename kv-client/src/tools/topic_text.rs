@@ -1,7 +1,7 @@
-//! The options of a topic as text, and its state as JSON. Both are the same on the command line and over HTTP.
+//! The text form of topic options and the JSON form of a topic's status, shared by the command line and the HTTP API.
 //!
-//! The JSON is only described here, and its callers write it. With the default features the library must not link
-//! `serde_json`; `bin/kv/main.rs` says why.
+//! This module only defines the JSON structure, and leaves serialization to its callers. With the default features the
+//! library must not link `serde_json`, for the reason given in `bin/kv/main.rs`.
 
 use std::{
     str::FromStr,
@@ -15,7 +15,8 @@ use crate::{
     text::{self, millis},
 };
 
-/// A limit, or `none`. It has a name because clap gives a nested `Option` a meaning of its own.
+/// A limit, or `None` for unlimited (written `none`). This alias is needed because clap gives a literal
+/// `Option<Option<T>>` a special meaning.
 pub type Limit<T> = Option<T>;
 
 fn or_none<T>(text: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Result<Limit<T>, String> {
@@ -29,12 +30,12 @@ fn positive<T: FromStr + Default + PartialOrd>(text: &str) -> Option<T> {
     text::pasted::text(text).replace('_', "").parse().ok().filter(|number| *number > T::default())
 }
 
-/// Reads a number from 1, or `none`.
+/// Parses a positive integer, or `none` for no limit.
 pub fn number_limit<T: FromStr + Default + PartialOrd>(text: &str) -> Result<Limit<T>, String> {
     or_none(text, |text| positive(text).ok_or_else(|| "write a whole number from 1, as in 1000".to_owned()))
 }
 
-/// Reads a size from 1, or `none`.
+/// Parses a non-zero byte size, or `none` for no limit.
 pub fn size_limit(text: &str) -> Result<Limit<u64>, String> {
     or_none(text, |text| {
         let bytes = text::size(text).ok().filter(|bytes| *bytes > 0);
@@ -42,18 +43,18 @@ pub fn size_limit(text: &str) -> Result<Limit<u64>, String> {
     })
 }
 
-/// Reads a time, or `none`.
+/// Parses a maximum age as a duration, or `none` for no limit.
 pub fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
     or_none(text, text::ttl)
 }
 
-/// Reads the first and the longest pause of a backoff. One time stands for both.
+/// Parses a backoff range such as `1s..10m` into its initial and maximum delay. A single duration is used for both.
 pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
     const EXAMPLE: &str = "a backoff looks like 1s..10m";
     let pause = |pause: &str| text::duration(pause).map_err(|why| format!("{why}; {EXAMPLE}"));
     let typed = text::pasted::text(typed).replace('…', "...");
 
-    // A third point belongs to the range, unless it may as well begin a fraction.
+    // Treat a third dot as part of the range separator, unless it could equally well start a fraction.
     if typed.contains("....") || (typed.starts_with('.') && typed.contains("...")) {
         return Err(format!("write two points between the times, and a 0 before a fraction; {EXAMPLE}"));
     }
@@ -61,7 +62,7 @@ pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
         return Ok((pause(min)?, pause(max)?));
     }
 
-    // `1m 30s` is one time, but nobody means the sum by `1s 10m`.
+    // `1m 30s` is a single duration, but `1s 10m` is surely meant as a range rather than a sum.
     if let Some((first, second)) = typed.split_once(' ')
         && matches!((pause(first), pause(second)), (Ok(first), Ok(second)) if first < second)
     {
@@ -71,14 +72,14 @@ pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
     Ok((both, both))
 }
 
-/// Reads the fate of a publish at a limit.
+/// Parses the policy for publishing to a full topic: `refuse` or `drop-oldest`.
 pub fn when_full(text: &str) -> Result<WhenFull, String> {
     let plain = text.trim().to_ascii_lowercase().replace('_', "-");
     let known = [WhenFull::Refuse, WhenFull::DropOldest].into_iter().find(|known| when_full_name(*known) == plain);
     known.ok_or_else(|| "write refuse or drop-oldest".to_owned())
 }
 
-/// The word that [`when_full`] reads.
+/// Returns the policy's name, as parsed by [`when_full`].
 #[must_use]
 pub fn when_full_name(when_full: WhenFull) -> &'static str {
     match when_full {
@@ -87,13 +88,13 @@ pub fn when_full_name(when_full: WhenFull) -> &'static str {
     }
 }
 
-/// A time in milliseconds since 1970.
+/// Converts a timestamp to milliseconds since the Unix epoch.
 #[must_use]
 pub fn time_ms(time: Option<SystemTime>) -> Option<u64> {
     time?.duration_since(UNIX_EPOCH).ok().map(millis)
 }
 
-/// The JSON of a topic's state. Scripts rely on the names of its fields.
+/// The JSON representation of a topic's status. Scripts depend on its field names.
 #[derive(Debug, Serialize)]
 pub struct TopicJson {
     name: String,
@@ -134,7 +135,7 @@ struct GroupJson {
 }
 
 impl TopicJson {
-    /// The JSON of this state.
+    /// Builds the JSON representation of `status`.
     #[must_use]
     pub fn of(status: &TopicStatus) -> Self {
         let options = &status.options;

@@ -1,16 +1,17 @@
-//! The address of each node: the one that it announces to clients, or the one at which it has answered this client.
+//! Chooses the address for each node: either the one that the node advertises to clients, or the one at which it
+//! responded to this client.
 //!
-//! Behind port forwarding, in containers and across NAT, nodes announce addresses that this client can't reach. When a
-//! node has answered at one of the addresses that the application gave, the client keeps using that address. When it
-//! fails there, the node may have moved: the client then tries the announced address, and alternates between the two
-//! until the node answers.
+//! Behind port forwarding, in containers and across NAT, nodes may advertise addresses that this client can't reach. So
+//! once a node has responded at one of the application's seed addresses, the client keeps using that address. If it
+//! stops working, the node may have moved: the client then tries the advertised address, and alternates between the two
+//! until the node responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::types::NodeId;
 
-/// The addresses at which nodes have answered or failed. At most one entry for each node that was asked, until it is no
-/// member any more.
+/// Tracks the addresses at which nodes responded or were unreachable. Holds at most one entry per contacted node, until
+/// that node leaves the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct NodeAddresses {
     nodes: BTreeMap<NodeId, Addresses>,
@@ -19,13 +20,13 @@ pub(crate) struct NodeAddresses {
 #[derive(Debug, Default)]
 struct Addresses {
     answered: Option<String>,
-    /// The last address at which the node could not be reached, since it last answered at a new one.
+    /// The last address at which the node was unreachable. Cleared when a working address is adopted.
     failed: Option<String>,
 }
 
 impl NodeAddresses {
-    /// Records that a node answered at this address. Returns whether the address is used from now on: a working address
-    /// is not replaced.
+    /// Records that `node` responded at `address`. Returns whether the address was adopted, which doesn't happen if the
+    /// node already has a working address.
     pub(crate) fn record_success(&mut self, node: NodeId, address: &str) -> bool {
         let known = self.nodes.entry(node).or_default();
         if known.answered.is_some() && known.answered != known.failed {
@@ -36,8 +37,8 @@ impl NodeAddresses {
         true
     }
 
-    /// Records that a node could not be reached at this address. Returns whether the choice of address may have
-    /// changed.
+    /// Records that `node` was unreachable at `address`. Returns whether this may have changed which address is chosen
+    /// for the node.
     pub(crate) fn record_failure(&mut self, node: NodeId, address: &str) -> bool {
         let known = self.nodes.entry(node).or_default();
         if known.failed.as_deref() == Some(address) {
@@ -47,7 +48,8 @@ impl NodeAddresses {
         true
     }
 
-    /// The address to use for a node that announces this one. An empty announcement is ignored.
+    /// Returns the address to use for `node`, given the address that it advertises. An empty `announced` address is
+    /// ignored.
     pub(crate) fn choose(&self, node: NodeId, announced: &str) -> Option<String> {
         let known = self.nodes.get(&node);
         let answered = known.and_then(|known| known.answered.as_deref());
@@ -59,12 +61,13 @@ impl NodeAddresses {
         Some(chosen.to_owned())
     }
 
-    /// Forgets all nodes but these.
+    /// Removes the entries of all nodes that are not in `members`.
     pub(crate) fn retain(&mut self, members: &BTreeSet<NodeId>) {
         self.nodes.retain(|node, _| members.contains(node));
     }
 
-    /// Whether this is the address at which the node last answered, as recorded by [`answered`](Self::answered).
+    /// Returns whether `address` is the node's last known working address, as recorded by
+    /// [`record_success`](Self::record_success).
     pub(crate) fn has_answered_at(&self, node: NodeId, address: &str) -> bool {
         self.nodes.get(&node).is_some_and(|known| known.answered.as_deref() == Some(address))
     }

@@ -1,8 +1,8 @@
-//! Finds the cluster at the addresses that the application gave.
+//! Discovers the cluster through the seed addresses supplied by the application.
 //!
-//! An address may have been given to a node of another cluster, and that node may be the first to answer. So without
-//! the cluster's id, the first answer counts only when the other addresses have answered too, are in its map, or have had
-//! their time.
+//! A seed address may have been reassigned to a node of another cluster, and that node may be the first to respond.
+//! Unless the cluster id is known, the first response is therefore only accepted once each of the other addresses has
+//! responded too, appears in its shard map, or has timed out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,22 +25,25 @@ use crate::{
     },
 };
 
-/// Time between two rounds in which all addresses are asked.
+/// Delay between rounds of querying all seed addresses.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time for which the slower addresses are heard once one has answered.
+/// How long to wait for the remaining seed addresses after the first one responds.
 const GRACE: Duration = Duration::from_millis(20);
-/// The same, if they are not the addresses that the nodes announce. Then only these answers show where the other nodes are.
+/// How long to wait for the remaining seed addresses if they differ from the addresses that the nodes advertise. In
+/// that case, only their responses reveal where the other nodes can be reached.
 const GRACE_ELSEWHERE: Duration = Duration::from_millis(500);
 
 type Answer<'a> = (&'a str, std::result::Result<MapResponse, NotConnected>);
 
-/// Asks all addresses at once, and repeats that until one of them has a map. Nodes of another cluster than the `expected`
-/// one don't count.
+/// Queries all seed addresses concurrently, and retries until one of them returns a shard map. If `expected` is set,
+/// nodes of other clusters are ignored.
 ///
 /// # Errors
-/// `Unavailable` with the last error of each address. `WrongCluster` if all addresses belong to other clusters than the
-/// expected one; without one, if they belong to more than one cluster. `Denied`, at once, if this client and the nodes at all
-/// addresses don't accept each other; at the deadline, if only some of them answer.
+/// * `Unavailable` if no map was found before the deadline. The message includes each address's last error.
+/// * `WrongCluster` if all addresses belong to clusters other than `expected` or, when `expected` is `None`, if they
+///   belong to more than one cluster.
+/// * `Denied` if the client and the nodes don't accept each other's credentials. This is returned immediately if it
+///   applies to every address, and otherwise at the deadline.
 pub(crate) async fn discover(
     endpoints: &[String],
     expected: Option<ClusterId>,
@@ -84,8 +87,8 @@ pub(crate) async fn discover(
             return Err(Error::not_applied(ErrorKind::WrongCluster, describe_failures(&reasons).join("; ")));
         }
 
-        // Asking again can't help if every address denies this client. At the end, a name that is still being resolved
-        // is given as the reason for its silence.
+        // Retrying can't help if every address denies this client. When giving up, report a DNS lookup that is still
+        // pending as the reason why its address didn't respond.
         let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
         if Instant::now() + RETRY_DELAY >= deadline || endpoints.iter().all(is_denied) {
             let lookups = join_all(awaited.iter().map(|endpoint| unresolved(endpoint))).await;
@@ -98,18 +101,19 @@ pub(crate) async fn discover(
     }
 }
 
-/// The addresses that have not answered yet when the first one has.
+/// The state of discovery after the first seed address has responded, while the others are still pending.
 struct PendingEndpoints<'a> {
     first: &'a str,
     awaited: BTreeSet<&'a str>,
-    /// The first node announces another address than the one at which it has answered.
+    /// Whether the first node to respond advertises a different address from the one at which it responded.
     is_elsewhere: bool,
-    /// The application has named the cluster.
+    /// Whether the application specified the expected cluster id.
     is_expected: bool,
 }
 
 impl<'a> PendingEndpoints<'a> {
-    /// Awaits the answers of the other addresses while they matter, and at most for half of the time that is left.
+    /// Waits for responses from the remaining seed addresses for as long as they are useful, but for at most half of
+    /// the time until the deadline.
     async fn collect_responses(
         mut self,
         routing: Routing,
@@ -121,8 +125,8 @@ impl<'a> PendingEndpoints<'a> {
         let began = Instant::now();
         let mut agreeing = 1;
         loop {
-            // The first answer may come from a node of another cluster. So the client waits longest for the others
-            // while nothing vouches for that answer and no majority of the addresses agrees with it.
+            // The first response may come from a node of another cluster. Wait longest while nothing corroborates that
+            // response and no majority of the addresses agrees with it.
             let is_vouched_for = self.is_expected || self.are_all_in_the_map(&routing);
             let grace = match (is_vouched_for, self.is_elsewhere) {
                 (true, false) => GRACE,
@@ -137,7 +141,7 @@ impl<'a> PendingEndpoints<'a> {
                 Ok(found) if found.cluster == routing.cluster() => {
                     agreeing += 1;
                     node_answered(&routing, found.node, endpoint);
-                    // The first answer has given a usable map, so a failure to take this one does no harm.
+                    // The first response already provided a usable map, so an error for this one can be ignored.
                     let _ = routing.take(found.map);
                 }
                 Ok(found) if !self.is_expected => {
@@ -162,7 +166,7 @@ impl<'a> PendingEndpoints<'a> {
     }
 }
 
-/// Each reason once, with its addresses.
+/// Formats connection failures as one line per distinct reason, listing the addresses that it applies to.
 fn describe_failures(reasons: &BTreeMap<&str, NotConnected>) -> Vec<String> {
     let mut told: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (endpoint, reason) in reasons {
@@ -175,9 +179,9 @@ fn is_denial(reason: &NotConnected) -> bool {
     matches!(reason, NotConnected::Denied(_) | NotConnected::Plain)
 }
 
-/// The error when no address has led to a map within `given`.
+/// Returns the error for a discovery in which no address provided a shard map within the `given` time.
 fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
-    // Rounded up to the deadline that the caller set, of which a little had passed before `discover` began.
+    // Round up to recover the caller's timeout, a little of which elapsed before `discover` started.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
     let told = describe_failures(reasons);
     let silent = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
@@ -194,9 +198,9 @@ fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given
     Error::not_applied(ErrorKind::Unavailable, message)
 }
 
-/// Records that a node answered at one of the given addresses. Returns whether the node announces a different one. In
-/// that case the other nodes may not be reachable at their announced addresses either, so this also starts a fetch,
-/// which asks where each of them answers.
+/// Records that `node` responded at a seed address, and returns whether it advertises a different address. If it does,
+/// the other nodes may not be reachable at their advertised addresses either, so this also triggers a map refresh,
+/// which finds out where each node responds.
 fn node_answered(routing: &Routing, node: NodeId, endpoint: &str) -> bool {
     routing.node_answered_at(node, endpoint);
     let elsewhere = routing.announces_another_address(node);

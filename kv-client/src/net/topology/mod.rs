@@ -1,4 +1,5 @@
-//! The client's view of its cluster: how it finds the nodes, and how it keeps their addresses and the shard map fresh.
+//! The client's view of the cluster topology: discovering the nodes, and keeping their addresses and the shard map up
+//! to date.
 
 mod addresses;
 pub(crate) mod discovery;

@@ -1,5 +1,8 @@
-//! Keeps the shard map fresh. Nodes push new maps on the streams of links. A client without such a stream, one that is
-//! idle or only watches, subscribes to the map at one node. Whenever the known map has proved stale, all nodes are asked.
+//! Keeps the client's shard map up to date.
+//!
+//! Nodes push new maps over the batch streams of links. A client with no such stream, because it is idle or only runs
+//! watches, subscribes to map changes at one node instead. Whenever the current map turns out to be stale, the client
+//! queries all nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,23 +21,27 @@ use crate::net::{
     transport::NotConnected,
 };
 
-/// Shortest time between two fetches of a newer map.
+/// Minimum interval between shard map fetches.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Fetches at that pace while a node contradicts the map. A node that is cut off may do so for long.
+/// Number of consecutive fetches made at the minimum interval while a node disagrees with the client's shard map. It is
+/// limited because a partitioned node may keep disagreeing for a long time.
 const FAST_REFRESH_ROUNDS: u32 = 10;
-/// Longest pause between two fetches while a node contradicts the map, and between two subscriptions that fail.
+/// Maximum delay between fetches while a node disagrees with the client's shard map, and between retries of a failed
+/// map subscription.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A client subscribes after this long without a stream, and takes at most one map in this time.
+/// How long a client waits without an open stream before it subscribes to shard map changes. This is also the minimum
+/// interval between maps received through the subscription.
 const SUBSCRIPTION_DELAY: Duration = Duration::from_secs(1);
 
-/// The answer of a node.
+/// A node's response to a request for its shard map.
 pub(crate) struct MapResponse {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) map: ShardMap,
 }
 
-/// Runs until it is aborted.
+/// Keeps the shard map up to date, by fetching it on demand and by subscribing to changes while no stream is open. Runs
+/// until aborted.
 pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, dialer: Arc<Dialer>) {
     tokio::join!(fetch_when_wanted(&routing, &endpoints, &dialer), subscribe_without_streams(&routing, &dialer));
 }
@@ -42,8 +49,8 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, di
 async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     let mut doubting_rounds = 0;
     loop {
-        // A restore shows only when nodes keep telling the same other map. So while there is doubt, the client asks
-        // again unprompted.
+        // A restore can only be detected when nodes repeatedly report the same conflicting map, so keep polling for as
+        // long as the map is disputed.
         doubting_rounds = if routing.is_map_disputed() { doubting_rounds + 1 } else { 0 };
         match doubting_rounds {
             0 => routing.map_wanted.notified().await,
@@ -51,12 +58,12 @@ async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dia
             _ => drop(timeout(BACKOFF_MAX, routing.map_wanted.notified()).await),
         }
         fetch(routing, endpoints, dialer).await;
-        // While a node is down, every failed call wants a newer map. This limits the rate.
+        // While a node is down, every failed call requests a newer map, so rate-limit the fetches.
         sleep(REFRESH_INTERVAL_MIN).await;
     }
 }
 
-/// Asks the given addresses and those of the map.
+/// Requests the shard map from all seed addresses and all addresses in the current map, and applies the responses.
 async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     let mut addresses = endpoints.to_vec();
     if let Some(map) = routing.router().map() {
@@ -71,7 +78,7 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     let mut asked: FuturesUnordered<_> =
         addresses.iter().map(|address| async move { (address, request_map(address, since, dialer).await) }).collect();
 
-    // A node that is silent must not delay the next round, in which the others may have a newer map.
+    // An unresponsive node must not delay the next round, in which the other nodes may have a newer map.
     let mut until = Instant::now() + dialer.timeout;
     while let Ok(Some((address, found))) = timeout_at(until, asked.next()).await {
         match found {
@@ -88,7 +95,8 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     }
 }
 
-/// Without this, such a client would ask for a map only after a failure, when all nodes that it knows may be gone.
+/// Subscribes to shard map changes whenever the client has no open stream. Without this, an idle client would only
+/// request a map after a failure, by which time all the nodes that it knows may be gone.
 async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     let has_stream = async || {
         while !routing.streams.is_any_open() {
@@ -113,7 +121,7 @@ async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     }
 }
 
-/// Takes the new maps of a random node, until that fails.
+/// Subscribes to shard map changes at a random node and applies them. Returns only when that fails.
 async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Result<(), NotConnected> {
     let address = fastrand::choice(routing.members()).and_then(|node| routing.address(node));
     let mut client = ClusterClient::new(dialer.channel(&address.unwrap_or_default()).await?)
@@ -123,7 +131,7 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
         let maps = client.watch_topology(dialer.request(WatchTopologyRequest { map_version })).await;
         let mut maps = maps.map_err(|status| describe(&status))?.into_inner();
         if std::mem::take(failures) > 0 {
-            // The cluster may have been restored meanwhile.
+            // The cluster may have been restored while the subscription was down.
             routing.want_whole_map();
         }
         let told = maps.message().await.map_err(|status| describe(&status))?;
@@ -131,21 +139,21 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
             told.filter(|told| convert::cluster(&told.cluster) == Some(routing.cluster())).and_then(|told| told.map);
         let map = map.ok_or_else(|| "the node has ended it".to_owned());
         map.and_then(|map| routing.take(map)).map_err(NotConnected::Unreachable)?;
-        // The call would bring a whole map for each change. Ending it after one map skips those that come during the
-        // pause.
+        // The stream would deliver a full map for every change. Closing it after one map skips the maps published
+        // during the following delay.
         drop(maps);
         sleep(SUBSCRIPTION_DELAY).await;
     }
 }
 
-/// Describes for people why a node has refused a question.
+/// Converts the status of a failed topology request into a `NotConnected` error with a human-readable reason.
 pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
     if convert::is_denial(status) {
         return NotConnected::Denied(status.message().to_owned());
     }
     let error = convert::status(status);
     NotConnected::Unreachable(match status.code() {
-        // The address is probably a node's port for peers or metrics, or not a kv node at all.
+        // The address is probably a node's peer or metrics port, or not a kv node at all.
         tonic::Code::Unimplemented => {
             "it does not answer as a kv node answers clients; is this its address for clients?".to_owned()
         }
@@ -154,7 +162,7 @@ pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
     })
 }
 
-/// Asks the node at an address for its map, whichever cluster it belongs to.
+/// Requests the shard map from the node at `address`, regardless of which cluster it belongs to.
 pub(crate) async fn request_map(
     address: &str,
     changes_since: u64,

@@ -1,5 +1,4 @@
-//! The client's knowledge of its cluster: the router, the addresses of the nodes, and the clock that the router is
-//! given.
+//! The client's routing state: the router, the node addresses, and the clock that drives the router.
 
 use std::{
     collections::BTreeSet,
@@ -23,33 +22,35 @@ use crate::{
     net::link::{Host, StreamOrdinal, Streams},
 };
 
-/// The router of a client, shared by its calls and its links.
+/// A client's router and node addresses, shared by all of its calls and links.
 #[derive(Debug)]
 pub(crate) struct Routing {
     cluster: ClusterId,
     router: Mutex<Router>,
     addresses: Mutex<NodeAddresses>,
-    /// Grows whenever a node's address may have changed.
+    /// Incremented whenever a node's address may have changed.
     addresses_version: AtomicU64,
-    /// Changes did not apply to the known map, or it may be one of before a restore.
+    /// Whether the next fetch must request the full shard map, because an incremental update didn't apply or the
+    /// current map may predate a restore.
     needs_whole_map: AtomicBool,
-    /// The streams of the client's links.
+    /// The open streams of the client's links.
     pub(crate) streams: Streams,
-    /// [`Router::restores`], for callers that don't hold the router.
+    /// A copy of [`Router::restores`] that can be read without locking the router.
     restores: AtomicU64,
-    /// How often the cluster may have been restored.
+    /// Number of times that the client reconnected after losing all of its streams. The cluster may have been restored
+    /// during any of these gaps.
     gaps: AtomicU64,
     epoch: Instant,
-    /// The router's time of the last message on any link.
+    /// When a message was last received on any link, in microseconds on the router's clock.
     last_contact: AtomicU64,
-    /// Notified when a newer map was taken.
+    /// Notified when a newer shard map is installed.
     pub(crate) map_changed: Notify,
-    /// Notified when a newer map is wanted.
+    /// Notified to request a refresh of the shard map.
     pub(crate) map_wanted: Notify,
 }
 
 impl Routing {
-    /// Knows only the cluster's id yet.
+    /// Creates the routing state for `cluster`, with no shard map yet.
     pub(crate) fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -67,14 +68,14 @@ impl Routing {
         }
     }
 
-    /// The cluster's id.
+    /// Returns the id of the cluster that the client is connected to.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The router. Lock it for one call at a time, never across an await.
+    /// Locks the router. Hold the guard for one call at a time, and never across an await.
     pub(crate) fn router(&self) -> MutexGuard<'_, Router> {
-        // All that the router knows are hints, so a change that a panic interrupted does no harm.
+        // The router's state consists only of hints, so an update interrupted by a panic is harmless.
         lock(&self.router)
     }
 
@@ -84,68 +85,72 @@ impl Routing {
         Time(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
-    /// The time of the last message on any link. All answers in a message share this reading of the clock.
+    /// Returns when a message was last received on any link. All results in a message share this timestamp instead of
+    /// each reading the clock.
     pub(crate) fn last_contact(&self) -> Time {
         Time(self.last_contact.load(Ordering::Relaxed))
     }
 
-    /// Records that a node answered at this address.
+    /// Records that `node` responded at `address`.
     pub(crate) fn node_answered_at(&self, node: NodeId, address: &str) {
         if self.addresses().record_success(node, address) {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    /// Records that a node could not be reached at this address.
+    /// Records that `node` was unreachable at `address`.
     pub(crate) fn node_failed_at(&self, node: NodeId, address: &str) {
         if self.addresses().record_failure(node, address) {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    /// Whether a node announces an address at which it has not answered. False if it announces none.
+    /// Returns whether `node` advertises an address other than the one at which it responded. Returns false if it
+    /// advertises none.
     pub(crate) fn announces_another_address(&self, node: NodeId) -> bool {
         let announced = self.announced(node);
         !announced.is_empty() && !self.addresses().has_answered_at(node, &announced)
     }
 
-    /// Whether the node has answered at this address.
+    /// Returns whether `address` is the node's last known working address.
     pub(crate) fn has_answered_at(&self, node: NodeId, address: &str) -> bool {
         self.addresses().has_answered_at(node, address)
     }
 
-    /// The nodes of the map.
+    /// Returns the ids of all nodes in the shard map.
     pub(crate) fn members(&self) -> BTreeSet<NodeId> {
         self.router().map().map(|map| map.nodes.iter().map(|node| node.node).collect()).unwrap_or_default()
     }
 
-    /// Forgets where nodes have answered that are not among these.
+    /// Removes the recorded addresses of all nodes that are not in `members`.
     pub(crate) fn forget_addresses(&self, members: &BTreeSet<NodeId>) {
         self.addresses().retain(members);
     }
 
-    /// The version of the nodes' addresses. While it stays the same, no address has changed.
+    /// Returns the version of the node address table. As long as it is unchanged, no node's address has changed.
     pub(crate) fn addresses_version(&self) -> u64 {
         self.addresses_version.load(Ordering::Acquire)
     }
 
-    /// The address of a node, if it is known.
+    /// Returns the address to use for `node`, or `None` if none is known.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         let announced = self.announced(node);
         self.addresses().choose(node, &announced)
     }
 
-    /// The address that a node announces for clients; empty if it has announced none.
+    /// Returns the client address that `node` advertises, or an empty string if it hasn't advertised one.
     fn announced(&self, node: NodeId) -> String {
         self.router().address(node).unwrap_or_default().to_owned()
     }
 
-    /// How often the map was dropped for that of a restored cluster. Sessions from before must not be used.
+    /// Returns how many times the client replaced its shard map with that of a restored cluster. Sessions opened before
+    /// a restore must not be used.
     pub(crate) fn restores(&self) -> u64 {
         self.restores.load(Ordering::Acquire)
     }
 
-    /// Grows whenever the cluster may have been restored: the client has connected again after it had lost all its streams.
+    /// Returns a counter that increases whenever the cluster was or may have been restored: on each detected restore,
+    /// and each time the client reconnects after losing all of its streams.
     pub(crate) fn gaps(&self) -> u64 {
         self.gaps.load(Ordering::Acquire) + self.restores()
     }
@@ -155,37 +160,41 @@ impl Routing {
         self.want_whole_map();
     }
 
-    /// Has all nodes asked for their whole maps, because changes can't show that the known one is wrong.
+    /// Requests a refresh that fetches the full shard map from all nodes. Incremental changes can't reveal that the
+    /// current map is wrong.
     pub(crate) fn want_whole_map(&self) {
         self.needs_whole_map.store(true, Ordering::Relaxed);
         self.map_wanted.notify_one();
     }
 
-    /// Whether some node contradicts the map.
+    /// Returns whether any node reports a shard map that conflicts with the client's.
     pub(crate) fn is_map_disputed(&self) -> bool {
         self.router().has_conflicting_map(self.time(Instant::now()))
     }
 
-    /// The version since which the changes of the map are enough for the next fetch; 0 if it needs whole maps.
+    /// Returns the map version from which the next fetch should request incremental changes, or 0 if it needs full
+    /// maps. Clears any pending request for a full map.
     pub(crate) fn take_changes_since(&self) -> u64 {
         let is_whole = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.is_map_disputed();
         if is_whole { 0 } else { self.router().map_version().0 }
     }
 
-    /// Takes the answer of a node that was asked for its map. An older map counts too, since it may show a restore.
+    /// Processes a node's response to a shard map request. Even an older map is taken into account, since it may
+    /// indicate a restore.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// Fails like [`take`](Self::take).
     pub(crate) fn handle_map_response(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
-            // The node is behind the client's map. It lags or was restored, and only whole maps can tell which.
+            // The node's map is older than the client's. The node is either lagging or was restored, and only full maps
+            // can distinguish the two.
             if map.version < base.since {
                 self.want_whole_map();
             }
             return self.take(map);
         }
 
-        // The count of restores is published under the router's lock, so that no call routes by the new map with an old
+        // Publish the restore count while holding the router's lock, so that no call combines the new map with an old
         // session.
         let mut router = self.router();
         let taken = router.handle_map_response(node, &map_from_wire(map), self.time(Instant::now()));
@@ -200,10 +209,11 @@ impl Routing {
         Ok(())
     }
 
-    /// Takes a map or its changes, if they are newer. If changes don't apply, the whole map is fetched.
+    /// Applies a full shard map or an incremental update, if it is newer than the current map. If an incremental update
+    /// doesn't apply, requests the full map instead.
     ///
     /// # Errors
-    /// A description for people, if the map can't be right. Nothing of it is taken.
+    /// Returns a human-readable reason if the map is invalid, in which case none of it is applied.
     pub(crate) fn take(&self, map: v1::ShardMap) -> Result<(), String> {
         let taken = match (map.base, map_from_wire(map)) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {

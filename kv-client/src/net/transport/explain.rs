@@ -1,8 +1,9 @@
-//! Errors of TLS as sentences that say what to do.
+//! Turns TLS errors into actionable messages.
 
 use rustls::{AlertDescription, CertificateError, Error, pki_types::UnixTime};
 
-/// Explains an error. `certificate` is the subject of the sentence if the error is about one, as in "its certificate".
+/// Returns an actionable explanation of a TLS error. For a certificate error, `certificate` becomes the subject of the
+/// sentence, for example "its certificate".
 #[must_use]
 pub fn explain(certificate: &str, error: &Error) -> String {
     match error {
@@ -35,7 +36,7 @@ fn fault(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { time, not_before } => {
             format!("is not valid for another {}; check the clocks", between(*time, *not_before))
         }
-        // Another authority may have the name of a trusted one.
+        // A bad signature can mean that an untrusted authority has the same name as a trusted one.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is not signed by a trusted authority; check that both ends use the same one".to_owned()
         }
@@ -45,7 +46,7 @@ fn fault(error: &CertificateError) -> String {
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "is for another purpose; a client's needs the usage clientAuth, and a node's serverAuth too".to_owned()
         }
-        // rustls has no variant for it. `openssl req -x509` makes such certificates.
+        // rustls has no variant for this error. `openssl req -x509` generates such certificates.
         CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
             "is self-made or that of an authority; use one that a trusted authority has signed".to_owned()
         }

@@ -1,6 +1,8 @@
-//! Connections with TLS, for the client and the server alike. Both speak TLS 1.3 only, by rustls with ring.
+//! TCP and TLS connection setup, shared by the client and the server. Both support only TLS 1.3, using rustls with
+//! ring.
 //!
-//! Each configuration names its provider of cryptography, so an application's own choice for its process has no effect here.
+//! Every configuration specifies its crypto provider explicitly, so an application's process-wide default provider has
+//! no effect here.
 
 mod explain;
 mod observed;
@@ -33,12 +35,13 @@ use tower::{ServiceExt, service_fn};
 use self::observed::Observed;
 pub use self::{explain::explain, observed::OnData, resolver::resolve};
 
-/// Connects to nodes.
+/// Opens gRPC connections to nodes.
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to the node that has this address for clients.
+    /// Connects to `node` at its client address.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
 
-    /// The same for a single stream. If the connection takes long frames, it must call `on_data` while they arrive.
+    /// Connects like `dial`, for a connection that will carry a single stream. If the connection accepts large HTTP/2
+    /// frames, it must call `on_data` while they are arriving.
     fn dial_observed<'a>(
         &'a self,
         node: NodeId,
@@ -48,22 +51,22 @@ pub trait Dial: Send + Sync + 'static {
         self.dial(node, address)
     }
 
-    /// The metadata by which nodes know the caller.
+    /// Returns the gRPC metadata that identifies the caller to nodes.
     fn metadata(&self) -> MetadataMap {
         MetadataMap::new()
     }
 }
 
-/// Why there is no connection.
+/// The reason why a connection could not be established.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotConnected {
-    /// The address does not serve at the moment.
+    /// The address is currently unreachable, or isn't serving requests.
     Unreachable(String),
-    /// The other end closed the connection during the handshake. It may be busy, or speak no TLS.
+    /// The remote end closed the connection during the TLS handshake. It may be overloaded, or not configured for TLS.
     Closed,
-    /// The other end answered, but not with TLS.
+    /// The remote end responded with something other than TLS.
     Plain,
-    /// One end does not accept the other. Another attempt ends in the same way.
+    /// One side rejected the other's certificate or credentials. A retry would fail in the same way.
     Denied(String),
 }
 
@@ -77,7 +80,7 @@ impl fmt::Display for NotConnected {
     }
 }
 
-/// The provider of cryptography.
+/// Returns the rustls crypto provider used for all of kv's TLS connections.
 #[must_use]
 #[allow(
     deprecated,
@@ -85,11 +88,12 @@ impl fmt::Display for NotConnected {
 )]
 pub fn provider() -> Arc<CryptoProvider> {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // With P-384, which rustls prefers, a handshake takes several times as long. TLS 1.3 requires P-256 of every client.
+    // rustls prefers P-384, which makes a handshake several times slower. TLS 1.3 requires every client to support
+    // P-256.
     Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1], ..default_provider() })
 }
 
-/// The settings of a caller that trusts these authorities, and may have a certificate of its own.
+/// Builds a TLS client configuration that trusts `authorities`, and presents the client certificate `own` if given.
 #[must_use]
 pub fn client_config(authorities: Arc<RootCertStore>, own: Option<Arc<CertifiedKey>>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(provider())
@@ -105,13 +109,14 @@ pub fn client_config(authorities: Arc<RootCertStore>, own: Option<Arc<CertifiedK
     Arc::new(config)
 }
 
-/// The host of `host:port`, without the brackets of an IPv6 address.
+/// Returns the host part of `host:port`, without the brackets around an IPv6 address.
 #[must_use]
 pub fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// Whether a certificate has this DNS name or IP address. It says nothing about the certificate's validity.
+/// Returns whether the certificate was issued for `host`, which is a DNS name or an IP address. Does not check whether
+/// the certificate is otherwise valid.
 #[must_use]
 pub fn names(certificate: &CertificateDer<'_>, host: &str) -> bool {
     match (ParsedCertificate::try_from(certificate), ServerName::try_from(host)) {
@@ -120,25 +125,28 @@ pub fn names(certificate: &CertificateDer<'_>, host: &str) -> bool {
     }
 }
 
-/// The endpoint at `host:port`. Its scheme is `http` with TLS too: if an application enables tonic's own TLS, tonic
-/// refuses `https` without its own settings.
+/// Creates a tonic endpoint for `host:port`.
+///
+/// The scheme is `http` even when TLS is used. If an application enables tonic's own TLS feature, tonic rejects `https`
+/// endpoints that don't have a tonic TLS configuration.
 ///
 /// # Errors
-/// If the text is no address.
+/// Fails if `address` is malformed.
 pub fn endpoint(address: &str) -> Result<Endpoint, NotConnected> {
     Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| NotConnected::Unreachable("not an address; write host:port".to_owned()))
 }
 
-/// Connects without TLS.
+/// Connects to an endpoint without TLS.
 ///
 /// # Errors
-/// If the address does not answer.
+/// Fails if the endpoint is unreachable.
 pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> {
     connect_plain_observed(endpoint, None, Reconnect::Yes).await
 }
 
-/// Whether a channel without TLS connects again by itself, to whoever has the address by then.
+/// Whether a plaintext channel reconnects automatically, to whichever process is listening on the address at that
+/// point.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reconnect {
     Yes,
@@ -168,11 +176,14 @@ pub(crate) async fn connect_plain_observed(
     endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(&error))
 }
 
-/// Connects with TLS. The other end's certificate must name the endpoint's host, and `further_name` if there is one.
-/// The channel has one connection, and does not connect again. The caller limits the time of the handshake.
+/// Connects to an endpoint over TLS. The server's certificate must be valid for the endpoint's host, and also for
+/// `further_name` if given.
+///
+/// The channel uses a single connection and never reconnects. The caller is responsible for applying a handshake
+/// timeout.
 ///
 /// # Errors
-/// If the address does not answer, or the handshake fails.
+/// Fails if the endpoint is unreachable or the handshake fails.
 pub async fn connect_tls(
     endpoint: Endpoint,
     config: Arc<ClientConfig>,
@@ -191,7 +202,8 @@ pub(crate) async fn connect_tls_observed(
     let address = address_of(&endpoint);
     let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
 
-    // The handshake is done already, so the connector hands out that one stream, and fails if tonic connects again.
+    // The handshake is already complete, so the connector returns that one stream, and fails if tonic tries to
+    // reconnect.
     let mut stream = Some(TokioIo::new(Observed { socket, on_data }));
     let once = service_fn(move |_: Uri| {
         std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
@@ -199,10 +211,10 @@ pub(crate) async fn connect_tls_observed(
     endpoint.origin(origin).connect_with_connector(once).await.map_err(|error| unreachable(&error))
 }
 
-/// Opens the stream on which [`connect_tls`] speaks HTTP/2.
+/// Opens the TLS stream over which [`connect_tls`] runs HTTP/2.
 ///
 /// # Errors
-/// If the address does not answer, or the handshake fails.
+/// Fails if the endpoint is unreachable or the handshake fails.
 pub async fn open_tls(
     endpoint: &Endpoint,
     config: Arc<ClientConfig>,
@@ -224,10 +236,10 @@ pub async fn open_tls(
     Ok(stream)
 }
 
-/// Opens a socket to an endpoint. It tries all addresses of a name.
+/// Opens a TCP connection to an endpoint, trying all addresses that its host name resolves to.
 ///
 /// # Errors
-/// If the address does not answer.
+/// Fails if the endpoint is unreachable.
 pub async fn open_tcp(endpoint: &Endpoint) -> Result<TcpStream, NotConnected> {
     let resolver = service_fn(|name: Name| async move { resolver::addresses(name.as_str()).await.map(Vec::into_iter) });
     let mut connector = HttpConnector::new_with_resolver(resolver);
@@ -240,13 +252,14 @@ fn address_of(endpoint: &Endpoint) -> String {
     endpoint.uri().authority().map(ToString::to_string).unwrap_or_default()
 }
 
-/// The error of TLS within that of a stream; `None` if the socket failed.
+/// Extracts the TLS error from a stream's IO error. Returns `None` if the error came from the socket itself.
 #[must_use]
 pub fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// The innermost cause of an error: the operating system's message, without the layers around it.
+/// Creates an `Unreachable` error from the root cause of `error`, so that it shows the operating system's message
+/// without the wrapping layers.
 fn unreachable(error: &dyn Error) -> NotConnected {
     let mut cause = error;
     while let Some(next) = cause.source() {

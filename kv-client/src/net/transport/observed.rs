@@ -1,4 +1,5 @@
-//! A socket that reports its reads. HTTP/2 shows only whole frames, and a long frame takes seconds on a slow link.
+//! A socket wrapper that reports incoming data as it is read. HTTP/2 only exposes complete frames, and a large frame
+//! can take seconds to arrive over a slow network.
 
 use std::{
     io::{self, IoSlice},
@@ -9,11 +10,13 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Shorter reads may be pings or window updates, which a node sends even while it serves nobody.
+/// Minimum size of a read that counts as incoming data. Smaller reads may be pings or window updates, which a node
+/// sends even when it isn't serving any requests.
 const DATA_BYTES_MIN: usize = 256;
 
-/// Called whenever a connection has read data.
-// Not an alias: Rust 1.90 can't prove that a future is `Send` if a connector in it captures the bare `dyn Fn`.
+/// A callback that is invoked whenever a connection reads data from its socket.
+// This is a newtype rather than an alias because Rust 1.90 can't prove that a future is `Send` if a connector inside it
+// captures the bare `dyn Fn`.
 #[derive(Clone)]
 pub struct OnData(pub Arc<dyn Fn() + Send + Sync>);
 

@@ -1,6 +1,6 @@
-//! Reads certificates and keys in the PEM format, however an editor has saved them.
+//! Parses PEM certificates and keys, tolerating the encodings, line endings and indentation that editors introduce.
 //!
-//! Invariant: no error and no `Debug` output quotes the text, which may hold a private key.
+//! Invariant: errors and `Debug` output never include the PEM text, which may contain a private key.
 
 use std::{fmt, fs::File, io::Read, path::Path, sync::Arc};
 
@@ -15,10 +15,10 @@ use rustls::{
 
 use crate::text::{self, shown_path};
 
-/// A longer file is refused. All public authorities together take about 200 KiB.
+/// Maximum size of a PEM file. For comparison, a bundle of all public certificate authorities is about 200 KiB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Text in the PEM format, with a name for messages.
+/// PEM data, together with a name that identifies it in error messages.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
     name: String,
@@ -32,21 +32,21 @@ impl fmt::Debug for Pem {
 }
 
 impl Pem {
-    /// Text from memory.
+    /// Wraps in-memory PEM data. `name` identifies it in error messages.
     #[must_use]
     pub fn new(name: &str, bytes: Vec<u8>) -> Self {
         Self { name: name.to_owned(), bytes }
     }
 
-    /// Reads a file.
+    /// Reads a PEM file.
     ///
     /// # Errors
-    /// If it can't be read, or is too long.
+    /// Fails if the file can't be read or is too large.
     pub fn read(path: &Path) -> Result<Self, String> {
         let name = shown_path(path);
         let mut bytes = Vec::new();
-        // A path that holds a key's text must not be quoted in an error. The second form is the first in Base64, as
-        // stores of secrets have it.
+        // If a key's contents were passed instead of a path, the error must not quote them. The second pattern is the
+        // first one in Base64, the form used by secret stores.
         if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
             return Err("a certificate or a key is given as text; give the name of its file".to_owned());
         }
@@ -59,10 +59,10 @@ impl Pem {
         }
     }
 
-    /// Its certificates, of which there is at least one.
+    /// Parses all certificates in the PEM data. The result is never empty.
     ///
     /// # Errors
-    /// If it has none, or a damaged one.
+    /// Fails if there are no certificates, or if one is corrupt.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         match CertificateDer::pem_slice_iter(self.text()?.as_bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(all) if all.is_empty() => Err(format!("{self:?} has no line -----BEGIN CERTIFICATE-----")),
@@ -71,10 +71,10 @@ impl Pem {
         }
     }
 
-    /// Its certificates as trusted authorities.
+    /// Parses the certificates into a store of trusted certificate authorities.
     ///
     /// # Errors
-    /// If it has none, or a damaged one.
+    /// Fails if there are no certificates, or if one is corrupt.
     pub fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
         let mut authorities = RootCertStore::empty();
         for certificate in self.certificates()? {
@@ -83,10 +83,10 @@ impl Pem {
         Ok(Arc::new(authorities))
     }
 
-    /// Its first private key.
+    /// Parses the first private key in the PEM data.
     ///
     /// # Errors
-    /// If it has none that can be used without a password.
+    /// Fails if there is no private key, or if it is corrupt or password-protected.
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
         let text = self.text()?;
         PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
@@ -96,10 +96,10 @@ impl Pem {
         })
     }
 
-    /// Its chain of certificates, with the key of the first one.
+    /// Combines this certificate chain with `key`, the private key of the chain's first certificate.
     ///
     /// # Errors
-    /// If either can't be used, or they don't belong together.
+    /// Fails if the chain or the key is unusable, or if they don't match.
     pub fn with_key(&self, key: &Self) -> Result<Arc<CertifiedKey>, String> {
         match CertifiedKey::from_der(self.certificates()?, key.key()?, &super::provider()) {
             Ok(certified) => Ok(Arc::new(certified)),
@@ -109,8 +109,8 @@ impl Pem {
         }
     }
 
-    /// The text without indentation. Files that were joined may have byte-order marks in their middle, and no line end
-    /// between them.
+    /// Returns the normalized PEM text, with indentation removed. Also repairs concatenated files, which may have
+    /// byte-order marks in the middle and no newline between the parts.
     fn text(&self) -> Result<String, String> {
         let text = text::decode(&self.bytes).map_err(|_| {
             format!("{self:?} is no text in UTF-8 or UTF-16; convert DER or PKCS #12 to PEM with openssl")

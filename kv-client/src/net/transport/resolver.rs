@@ -1,10 +1,11 @@
-//! Resolves names so that a slow resolver delays only the first connection to a host.
+//! A caching DNS resolver, which ensures that slow name resolution only delays the first connection to a host.
 //!
-//! The system's resolver may take longer than a connection is given: glibc waits 5 s for each dead name server. So a lookup
-//! runs on a thread of its own and goes on when its caller gives up, and the last answer serves while the next one is late.
+//! The system resolver can take longer than the connect timeout: glibc waits 5 s for each dead name server. Each lookup
+//! therefore runs on its own thread and continues even if its caller gives up, and the cached result is used while a
+//! refresh is slow.
 //!
-//! Invariant: a name loses its addresses only when a name server says that it has none. Any other failure of a lookup says
-//! nothing about the name, so the last answer goes on serving.
+//! Invariant: a name's cached addresses are only discarded when a name server reports that it has none. Any other
+//! lookup failure says nothing about the name, so the cached addresses stay in use.
 
 use std::{
     collections::BTreeMap,
@@ -22,17 +23,21 @@ use tokio::{sync::watch, time::timeout};
 use super::{NotConnected, host_of};
 use crate::model::poison::lock;
 
-/// Names whose answers are kept. For a further one, the name that was used least recently is forgotten.
+/// Maximum number of host names in the DNS cache. When it is full, the least recently used name is evicted.
 const NAMES_MAX: usize = 1_024;
-/// An answer is used for so long without a new lookup.
+/// How long a successful DNS lookup is cached before it is refreshed.
 const CACHE_TTL: Duration = Duration::from_secs(1);
-/// How long a connection waits for a new answer before it uses the last one.
+/// How long a connection attempt waits for a DNS refresh before falling back to the cached result.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long it waits for the first answer.
+/// How long a connection attempt waits for the first DNS lookup of a name, when there is no cached result to fall back
+/// on.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How glibc and musl say that a name has no address. The standard library passes on only these words, not the code. macOS
-/// has the same words for a missing name and a missing network, so there a name keeps its addresses until it gets others.
+/// The glibc and musl error messages which mean that a name has no address. The standard library exposes only the
+/// message, not the error code.
+///
+/// macOS uses the same message for a missing name and a missing network, so there a name keeps its cached addresses
+/// until a lookup returns new ones.
 const NO_SUCH_NAME: [&str; 4] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -40,13 +45,14 @@ const NO_SUCH_NAME: [&str; 4] = [
     "Name has no usable address",
 ];
 
-/// The resolver of the first process that has needed one.
+/// The resolver of the first process that needed one. The resolvers of forked child processes are chained from it.
 static FIRST: OnceBox<ProcessResolver> = OnceBox::new();
 
-/// A link in the chain from the first process to this one, which may be a child of a fork.
+/// One process's resolver, in a linked list that leads from the first process through its forks to the current process.
 ///
-/// A child has its parent's memory, but not its threads. An inherited lookup would never end, and an inherited mutex
-/// might stay locked. So each process has a resolver of its own, and finds it without a lock.
+/// A forked child inherits its parent's memory but not its threads, so an inherited lookup would never finish and an
+/// inherited mutex could stay locked forever. Each process therefore has its own resolver, which it finds without
+/// taking a lock.
 struct ProcessResolver {
     process_id: u32,
     resolver: Resolver,
@@ -72,14 +78,15 @@ type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 #[derive(Default)]
 struct CacheEntry {
-    /// The answer that serves, and when the last lookup ended.
+    /// The cached lookup result, and when the last lookup finished.
     last: Option<(Answer, Instant)>,
-    /// At most one lookup runs for a name.
+    /// Whether a lookup is in progress. At most one lookup runs per name.
     is_looked_up: bool,
 }
 
 impl CacheEntry {
-    /// Takes the result of the lookup that was running.
+    /// Records the result of the running lookup. A failure keeps the cached addresses, unless it reports that the name
+    /// has no address.
     fn end_lookup(&mut self, host: &str, result: io::Result<Vec<SocketAddr>>) {
         let answer = match (result, self.last.take()) {
             (Ok(addresses), _) => Ok(addresses),
@@ -100,17 +107,18 @@ fn is_no_such_name(error: &io::Error) -> bool {
 
 struct Resolver {
     lookup: Arc<Lookup>,
-    /// Each with the time of its last use.
+    /// The cache entry for each host name, with the time at which it was last used.
     names: Mutex<BTreeMap<String, (watch::Sender<CacheEntry>, Instant)>>,
 }
 
-/// Waits until the host of `host:port` has addresses. Call it before a time limit for connecting begins.
+/// Waits until the host in `host:port` is resolved. Call this before starting a connect timeout, so that a slow first
+/// lookup doesn't count against it.
 ///
 /// # Errors
-/// If the resolver does not know the name, or has never answered for it and does not within 30 s.
+/// Fails if the name can't be resolved, or if its first lookup doesn't finish within 30 s.
 pub async fn resolve(address: &str) -> Result<(), NotConnected> {
     let host = host_of(address);
-    // An IPv6 address may have a scope, which no resolver is asked for.
+    // IP addresses need no lookup. That includes IPv6 addresses with a scope, which `IpAddr` doesn't parse.
     if host.parse::<IpAddr>().is_ok() || host.contains(':') {
         return Ok(());
     }
@@ -121,7 +129,7 @@ pub async fn resolve(address: &str) -> Result<(), NotConnected> {
         .map_err(NotConnected::Unreachable)
 }
 
-/// The addresses of a host, with port 0.
+/// Resolves `host` to socket addresses, with the port set to 0.
 pub(super) async fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
     resolver_of(&FIRST, process::id()).addresses(host, REFRESH_TIMEOUT).await.map_err(io::Error::other)
 }
@@ -131,16 +139,16 @@ impl Resolver {
         Self { lookup: Arc::new(lookup), names: Mutex::default() }
     }
 
-    /// The newest answer. Addresses from before are used if the lookup takes longer than `newer_wait`.
+    /// Resolves `host`, falling back to its cached addresses if a refresh takes longer than `newer_wait`.
     async fn addresses(&self, host: &str, newer_wait: Duration) -> Answer {
         let mut name = self.look_up(host);
-        // With known addresses a connection hardly waits. Without any answer so far, it has nothing to fall back on.
+        // With cached addresses, wait only briefly. With no cached result at all, there is nothing to fall back on.
         let wait = match name.borrow().last {
             Some((Ok(_), _)) => newer_wait,
             Some((Err(_), _)) => REFRESH_TIMEOUT,
             None => FIRST_LOOKUP_TIMEOUT,
         };
-        // A lookup that is late leaves the last answer.
+        // On timeout, fall back to the cached result.
         let _is_late = timeout(wait, name.wait_for(|name| !name.is_looked_up)).await.is_err();
         let last = name.borrow().last.clone();
         last.map_or_else(
@@ -153,7 +161,8 @@ impl Resolver {
         )
     }
 
-    /// Begins a lookup, unless one runs or has just found addresses.
+    /// Starts a lookup for `host`, unless one is already running or the cached addresses are still fresh. Returns a
+    /// receiver for the host's cache entry.
     fn look_up(&self, host: &str) -> watch::Receiver<CacheEntry> {
         let name = self.name(host);
         let is_due = name.send_if_modified(|name| {
@@ -169,7 +178,7 @@ impl Resolver {
             let lookup = Arc::clone(&self.lookup);
             let host = host.to_owned();
             let tell = answered.clone();
-            // The lookup gets a thread of its own, because a runtime that ends would wait for a blocking task.
+            // Use a dedicated thread rather than a blocking task, which a runtime would wait for when it shuts down.
             if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || tell(lookup(&host))) {
                 answered(Err(error));
             }
@@ -199,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// A resolver whose lookups end when the test sends their answers.
+    /// Creates a resolver whose lookups block until the test sends their results.
     fn resolver() -> (Resolver, mpsc::Sender<io::Result<Vec<SocketAddr>>>) {
         let (answers, answered) = mpsc::channel();
         let answered = Mutex::new(answered);
@@ -228,7 +237,7 @@ mod tests {
         assert_eq!(resolver.addresses("a", FIRST_LOOKUP_TIMEOUT).await, Ok(at(2)), "only one lookup ran at a time");
     }
 
-    /// The answer that serves after one more lookup, which ends with this result.
+    /// Runs one lookup that finishes with `result`, and returns what is cached afterwards.
     async fn after_lookup(
         resolver: &Resolver,
         answers: &mpsc::Sender<io::Result<Vec<SocketAddr>>>,

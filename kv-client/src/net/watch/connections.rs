@@ -1,9 +1,10 @@
-//! The connections of a client's watches. They carry nothing else.
+//! The pool of connections dedicated to a client's watches.
 //!
-//! Each watch is an HTTP/2 stream of its own, so flow control holds back exactly the watches that are not read.
+//! Each watch is a separate HTTP/2 stream, so flow control applies backpressure to exactly those watches that aren't
+//! being read.
 //!
-//! Invariant: the windows of all streams together are far below that of their connection. So a watch that is not read never
-//! stalls another.
+//! Invariant: the sum of all stream windows is far below the connection window, so an unread watch never stalls another
+//! watch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,46 +26,51 @@ use crate::{
     net::{cluster::Cluster, transport::NotConnected},
 };
 
-/// Most watches of one connection: half of the streams that a node allows. The next watch opens another connection.
+/// Maximum number of watches per connection, which is half the number of streams that a node allows. Additional watches
+/// open another connection.
 const WATCHES_MAX: usize = 128;
-/// After so many nodes of the client's zone have failed a watch, it tries the other zones.
+/// Number of nodes in the client's own zone that may fail to serve a watch before other zones are tried.
 const SAME_ZONE_ATTEMPTS_MAX: usize = 2;
-/// Bytes that a node may send to one watch before the application has read them. Then it must wait.
+/// HTTP/2 flow control window for one watch: the number of bytes a node may send before it has to wait for the
+/// application to read them.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// The same for a connection. It is never reached. h2 closes a connection whose unread frames would take half of this
-/// if each had 256 bytes, so it leaves room for streams that are full of the smallest responses.
+/// HTTP/2 flow control window for a watch connection, sized so that it is never exhausted. h2 closes a connection if
+/// its unread frames, counted at 256 bytes each, would fill half of this window, so it includes headroom for streams
+/// that are full of the smallest possible responses.
 const CONNECTION_WINDOW_BYTES: u32 = 16 * WATCHES_MAX as u32 * STREAM_WINDOW_BYTES;
 
-/// The connections that watches use, and at most one that none used when the last watch began.
+/// A pool of watch connections. It holds those in use, plus at most one that was idle when the most recent watch
+/// started.
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Mutex<Vec<Arc<Connection>>>);
 
-/// A connection. Each watch on it holds one reference.
+/// A connection that carries watches. Each watch on it holds one `Arc` reference.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) node: NodeId,
     pub(super) address: String,
-    /// A task connects, since the watch that began the attempt may be dropped, or its runtime may end.
+    /// Resolves to the connected channel. A separate task does the connecting, because the watch that initiated it may
+    /// be dropped or its runtime may shut down.
     pub(super) channel: Shared<BoxFuture<'static, Result<Channel, NotConnected>>>,
     is_broken: AtomicBool,
 }
 
 impl Connection {
-    /// No further watch will use it.
+    /// Marks the connection as broken, so that no new watch uses it.
     pub(super) fn mark_broken(&self) {
         self.is_broken.store(true, Ordering::Relaxed);
     }
 }
 
 impl Connections {
-    /// A connection with room for a watch, to a node that is not among `tried`, if possible in the client's zone. `None`
-    /// if there is no such node.
+    /// Returns a connection with capacity for another watch, opening one if necessary. It goes to a node that is not in
+    /// `tried`, preferably in the client's zone. Returns `None` if there is no such node.
     pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
         let members = cluster.routing.members();
         let mut open = lock(&self.0);
 
-        // The list holds one reference itself, so a higher count means that watches use the connection. One idle
-        // connection is kept for the next watch.
+        // The pool holds one reference itself, so a higher count means that watches are using the connection. Keep one
+        // idle connection for the next watch.
         let mut has_idle = false;
         open.retain(|connection| {
             let is_sound = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);
@@ -75,7 +81,7 @@ impl Connections {
         let mut candidates: BTreeMap<_, _> = untried.collect();
         let is_near = |node: &NodeId| cluster.routing.router().is_near(*node);
         if candidates.keys().any(is_near) {
-            // A whole zone may be unreachable, and a watch has only a few seconds to start.
+            // An entire zone may be unreachable, and a watch only has a few seconds to start.
             let stays_near = tried.len() < SAME_ZONE_ATTEMPTS_MAX || candidates.keys().all(is_near);
             candidates.retain(|node, _| is_near(node) == stays_near);
         }

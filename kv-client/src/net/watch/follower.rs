@@ -1,7 +1,8 @@
-//! Follows a watch in a cluster: one `Watch` call at some node, and a new one behind the last token whenever it fails.
+//! Runs a watch against a cluster. It keeps one `Watch` call open to some node, and whenever that call fails, starts a
+//! new one that resumes from the last token.
 //!
-//! The nodes are tried in turn. After each round the watch waits a random time that grows. No task is spawned: everything
-//! happens while the application waits for an event.
+//! Nodes are tried one after another, with a randomized exponential backoff after each round. No task is spawned: all
+//! work happens while the application is waiting for an event.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,21 +28,24 @@ use crate::{
     net::{cluster::Cluster, convert, transport::NotConnected},
 };
 
-/// A node has this long to start a watch. The time doubles with each round over the nodes, up to [`SILENCE_MAX`].
+/// Initial timeout for a node to start a watch. It doubles with each round over the nodes, up to [`SILENCE_MAX`].
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// A call counts as broken after so long without a response. A node sends one about every 5 seconds.
+/// How long a watch call may receive no response before it is considered broken. Nodes send a response about every 5
+/// seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// The application gets an error each time a watch has failed for this long.
+/// Interval at which an error is reported to the application while a watch keeps failing.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// A node gives up a watch within this time if a shard does not serve it, although other shards bring news meanwhile.
+/// Time within which a node cancels a watch that one of its shards isn't serving, even if other shards deliver events
+/// in the meantime.
 const SERVER_CANCEL_TIMEOUT: Duration = Duration::from_secs(25);
-/// The longest pause after the first round over the nodes. It doubles with each round, up to 32-fold.
+/// Maximum backoff after the first round over the nodes. It doubles with each round, up to 32 times this value.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Starts a watch. Returns its first token, and its news from there on.
+/// Starts a watch. Returns its initial token and the stream of updates that follow it.
 ///
 /// # Errors
-/// The last failure before the deadline, or one that no other node would fix.
+/// Returns the last failure if the watch didn't start before the deadline. Fails immediately on an error that trying
+/// another node wouldn't fix.
 pub(crate) async fn follow(
     cluster: Arc<Cluster>,
     connections: Arc<Connections>,
@@ -83,7 +87,8 @@ fn ends_the_watch(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied)
 }
 
-/// An error that sums up failures, of the kind of the last one.
+/// Returns an error that summarizes repeated failures. It has the kind of the `last` failure, unless that kind would
+/// terminate the watch, in which case it is `Unavailable`.
 fn summary_error(message: &str, last: &Error) -> Error {
     let kind = if ends_the_watch(last) { ErrorKind::Unavailable } else { last.kind() };
     Error::not_applied(kind, format!("{message} ({})", last.message()))
@@ -92,7 +97,7 @@ fn summary_error(message: &str, last: &Error) -> Error {
 struct Follower {
     cluster: Arc<Cluster>,
     connections: Arc<Connections>,
-    /// Its start is behind the last news.
+    /// The watch's parameters. The start position advances past each update that is received.
     subscription: Subscription,
     call: Option<Call>,
     has_started: bool,
@@ -105,26 +110,29 @@ struct Call {
     began: Instant,
 }
 
-/// The failures since the watch last worked.
+/// Tracks the failures of a watch since it last worked.
 #[derive(Default)]
 struct FailureState {
-    /// The first failure that the application has not been told of.
+    /// When the first failure that hasn't been reported to the application occurred.
     since: Option<Instant>,
     last: Option<Error>,
-    /// The nodes that failed in this round.
+    /// The nodes that failed in the current round of attempts.
     tried: BTreeSet<NodeId>,
     rounds: u32,
     denials: u32,
-    /// The nodes with which a handshake has failed. One node's certificate may have expired, and the others serve.
+    /// The nodes with which the TLS handshake was denied. They are tracked individually, because one node's certificate
+    /// may have expired while the others still work.
     failed_handshakes: BTreeSet<NodeId>,
-    /// Whether a node that knows watches has failed, or may have.
+    /// Whether any failure came from a node that supports watches, or might support them.
     is_supported: bool,
-    /// Whether a node has given up the watch. News of a young call does not prove then that all shards serve it.
+    /// Whether a node cancelled the watch. If so, updates on a recently started call don't yet show that all shards are
+    /// serving it.
     was_cancelled_by_server: bool,
 }
 
 impl Follower {
-    /// The next news. Each call begins with [`News::Started`].
+    /// Returns the next update and its resume token, failing over to other nodes as necessary. Each new `Watch` call
+    /// first yields [`News::Started`].
     async fn next(&mut self) -> Result<(News, WatchToken)> {
         loop {
             let (connection, read) = match self.call.take() {
@@ -137,7 +145,7 @@ impl Follower {
             };
             let error = match read {
                 Ok(Ok((news, token))) => {
-                    // The next call, at whichever node, goes on behind this token, so no event is lost or repeated.
+                    // The next call resumes after this token on any node, so no event is lost or duplicated.
                     self.subscription.start = Start::After(token.clone());
                     self.has_started = true;
                     return Ok((news, token));
@@ -151,15 +159,16 @@ impl Follower {
         }
     }
 
-    /// Notes a failure.
+    /// Records a failed attempt to run the watch.
     ///
     /// # Errors
-    /// If the application must hear of it.
+    /// Returns an error if the application must be notified, either because the failure is fatal or because the watch
+    /// has been failing for 30 seconds.
     fn record_failure(&mut self, error: Error) -> Result<()> {
         let failures = &mut self.failures;
         failures.denials += u32::from(error.kind() == ErrorKind::Denied);
         failures.is_supported |= error.kind() != ErrorKind::Unsupported;
-        // One node may have missed a change of the users, so a denial gets a second attempt.
+        // A node may have missed an update to the users, so retry once after a denial.
         if error.kind() == ErrorKind::Invalid || failures.denials > 1 {
             return Err(error);
         }
@@ -173,13 +182,13 @@ impl Follower {
         Ok(())
     }
 
-    /// A connection to the next node. Waits first if all nodes have failed.
+    /// Returns a connection to the next node to try. If all nodes failed in this round, backs off first.
     async fn connection(&mut self) -> Result<Arc<Connection>> {
         loop {
             if let Some(connection) = self.connections.take(&self.cluster, &self.failures.tried) {
                 return Ok(connection);
             }
-            // All nodes were tried, and none of them knows watches. Another round would not help.
+            // All nodes were tried and none supports watches, so another round wouldn't help.
             if let Some(last) = self.failures.last.as_ref().filter(|_| !self.has_started && !self.failures.is_supported)
             {
                 return Err(last.clone());
@@ -214,13 +223,14 @@ impl Follower {
         Ok((news, token))
     }
 
-    /// Reads one response. The call is kept only if it goes on.
+    /// Reads one response from the call. On success the call is stored for the next read, and on error it is dropped.
     async fn read(&mut self, mut call: Call) -> Result<(News, WatchToken)> {
         let response = call.responses.message().await.map_err(|status| status_error(&call.connection, &status))?;
         let response =
             response.ok_or_else(|| broken_connection_error(&call.connection, "the node closed the watch"))?;
         let (news, token) = convert::news(response).inspect_err(|_| self.failures.was_cancelled_by_server = true)?;
-        // A node starts a watch behind a token without asking any shard, so that alone proves nothing.
+        // A node resumes a watch from a token without contacting any shard, so `Started` alone doesn't show that the
+        // watch works.
         if news != News::Started
             && (!self.failures.was_cancelled_by_server || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT)
         {
@@ -232,7 +242,8 @@ impl Follower {
 
     fn not_connected(&mut self, connection: &Connection, reason: &NotConnected) -> Error {
         connection.mark_broken();
-        // One node's certificate may be bad while the others serve, so the watch is denied only if all handshakes fail.
+        // One node's certificate may be bad while the others work, so only report `Denied` once the handshake has
+        // failed with every node.
         let distrusted = &mut self.failures.failed_handshakes;
         distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
         let is_denied = distrusted.is_superset(&self.cluster.routing.members());
@@ -245,13 +256,14 @@ impl Follower {
     }
 }
 
-/// The error for a call that has ended with a status.
+/// Converts the gRPC status of a failed watch call into an error. Marks the connection as broken after a denial or a
+/// transport failure.
 fn status_error(connection: &Connection, status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
         let message = format!("node {} runs an older version, which has no watches; upgrade it first", connection.node);
         Error::not_applied(ErrorKind::Unsupported, message)
     } else if convert::is_denial(status) {
-        // A new connection shows the certificate anew.
+        // Force a new connection, which presents the client certificate again.
         connection.mark_broken();
         Error::not_applied(ErrorKind::Denied, format!("{}: {}", connection.address, status.message()))
     } else if kv_proto::status::from_details(status.details()).is_some() {
@@ -264,7 +276,7 @@ fn status_error(connection: &Connection, status: &Status) -> Error {
     }
 }
 
-/// The error for a connection that no further watch should use.
+/// Marks the connection as broken so that no new watch uses it, and returns an `Unavailable` error with `reason`.
 fn broken_connection_error(connection: &Connection, reason: &str) -> Error {
     connection.mark_broken();
     Error::not_applied(ErrorKind::Unavailable, format!("{}: {reason}", connection.address))

@@ -1,4 +1,4 @@
-//! Follows watches in a cluster, on connections of their own.
+//! Runs watches against a cluster, over dedicated connections.
 
 pub(crate) mod connections;
 pub(crate) mod follower;

@@ -1,38 +1,40 @@
-//! The layout of `--help` in `kv`, `kv-server` and `kv-test`: groups of commands and of options, and examples.
+//! The `--help` layout shared by `kv`, `kv-server` and `kv-test`: grouped commands, grouped options and examples.
 //!
-//! clap wraps each line of a text by itself. So write a paragraph as one line, and keep a table within 80 columns.
+//! clap wraps each line of help text separately, so write each paragraph as a single line, and keep tables within 80
+//! columns.
 
 use std::fmt::Write;
 
 use clap::Command;
 
-/// The width of help on a wide terminal.
+/// Maximum width of help output on a wide terminal, in columns.
 pub const COLUMNS_MAX: usize = 100;
 
-/// The width of the narrowest terminal on which examples and lists of commands stay whole.
+/// Minimum terminal width, in columns, at which examples and command lists must fit without wrapping.
 const COLUMNS_MIN: usize = 80;
 
-/// More options than this need headings.
+/// Maximum number of options that a command may list without grouping them under headings.
 const UNGROUPED_MAX: usize = 12;
 
-/// Headings, each with the names that stand under it.
+/// Help headings, each with the names of the commands or options listed under it.
 pub type Groups = &'static [(&'static str, &'static [&'static str])];
 
-/// Where this trait is in scope, its methods also serve in `#[command(...)]`.
+/// Extension methods for laying out a clap command's help. When this trait is in scope, they can also be used in
+/// `#[command(...)]` attributes.
 pub trait Layout {
-    /// Lists the subcommands under these headings. clap itself has only one heading for all of them.
+    /// Lists the subcommands under the given headings. clap itself only supports one heading for all subcommands.
     #[must_use]
     fn command_groups(self, groups: Groups) -> Self;
 
-    /// Lists options under these headings and in this order. Their names are those of their fields.
+    /// Lists options under the given headings, in the given order. Options are identified by their field names.
     #[must_use]
     fn option_groups(self, groups: Groups) -> Self;
 
-    /// Puts these lines between the options and an `after_help` that is set already.
+    /// Adds an "Examples" section after the options, ahead of any `after_help` text that is already set.
     #[must_use]
     fn examples(self, lines: &[&str]) -> Self;
 
-    /// Puts these lines before the options, for a command with several screens of them.
+    /// Adds an "Examples" section before the options, for commands whose options fill several screens.
     #[must_use]
     fn leading_examples(self, lines: &[&str]) -> Self;
 }
@@ -52,7 +54,8 @@ impl Layout for Command {
             }
         }
 
-        // The template leaves clap's own list out. Hidden subcommands would also be missing from the man pages.
+        // Omit clap's own subcommand list through the template. Hiding the subcommands instead would also remove them
+        // from the man pages.
         let template = format!("{OPENING}{header}Global options:{header:#}\n{{options}}{{after-help}}");
         self.before_help(list.trim().to_owned()).help_template(template)
     }
@@ -80,7 +83,7 @@ impl Layout for Command {
     }
 }
 
-/// The start of a template in which `before_help` follows the usage.
+/// The start of a help template that places `before_help` after the usage line.
 const OPENING: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
 
 fn section_of_examples(command: &Command, lines: &[&str]) -> String {
@@ -88,7 +91,7 @@ fn section_of_examples(command: &Command, lines: &[&str]) -> String {
     format!("{header}Examples:{header:#}\n  {}", lines.join("\n  "))
 }
 
-/// For the tests of a program: all that is wrong with its help, or with that of a subcommand.
+/// Lints the help of a program and all of its subcommands, and returns the problems found. Intended for tests.
 #[must_use]
 pub fn flaws(program: Command) -> Vec<String> {
     let mut program = program.term_width(COLUMNS_MIN).disable_help_subcommand(true);
@@ -139,7 +142,8 @@ fn flaws_of_examples(program: &Command, command: &Command) -> Vec<String> {
     flaws
 }
 
-/// The words up to the first redirection. Examples have only single quotes, and only around whole words.
+/// Splits an example command line into words, stopping at the first redirection. Examples may only use single quotes,
+/// and only around whole words.
 fn shell_words(line: &str) -> impl Iterator<Item = &str> {
     let parts = line.split('\'').zip([false, true].into_iter().cycle());
     let words =

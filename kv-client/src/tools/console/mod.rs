@@ -1,5 +1,5 @@
-//! The parts that the command line `kv` and the prompt of `kv-server playground` have in common: the options of the
-//! commands on keys, the language of transactions, the layout of help, and the lines that people read.
+//! Code shared by the `kv` command-line tool and the `kv-server playground` prompt: options for key commands, the
+//! transaction language, the help layout, and human-readable output.
 
 pub mod help;
 pub mod options;
@@ -15,22 +15,23 @@ use crate::{
     model::types::{KeyEntry, Revision},
 };
 
-/// The column of keys grows up to this many characters. A longer key shifts the rest of its own row only.
+/// Maximum width of the key column, in characters. A longer key only shifts the rest of its own row.
 const KEY_COLUMN_MAX: usize = 48;
 
-/// A number of keys, in words.
+/// Formats a key count, such as "1 key" or "3 keys".
 #[must_use]
 pub fn counted(keys: u64) -> String {
     if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
 }
 
-/// The seconds of a time, rounded up.
+/// Converts a duration to whole seconds, rounding up.
 #[must_use]
 pub fn seconds(time: Duration) -> u64 {
     millis(time).div_ceil(1_000)
 }
 
-/// The time that a key has left, rounded up to seconds, in a form that [`ttl`] reads.
+/// Formats a key's remaining TTL, rounded up to seconds, in a form that [`ttl`] can parse. Returns "none" if the key
+/// has no TTL.
 #[must_use]
 pub fn time_left(ttl: Option<Duration>) -> String {
     let Some(all) = ttl.map(seconds) else { return "none".to_owned() };
@@ -39,7 +40,8 @@ pub fn time_left(ttl: Option<Duration>) -> String {
     parts.map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
-/// The table of a scan, made part by part, so that its memory does not grow with the scan. Columns only get wider.
+/// Formats scan results as a table, one batch at a time, so that memory use doesn't grow with the scan. Columns can
+/// widen between batches but never shrink.
 #[derive(Debug)]
 pub struct Listing {
     keys_only: bool,
@@ -48,13 +50,13 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// A table with or without values.
+    /// Creates an empty table, which omits values if `keys_only` is set.
     #[must_use]
     pub fn new(keys_only: bool) -> Self {
         Self { keys_only, has_header: false, widths: [0; 3] }
     }
 
-    /// The next lines. The header comes before the first entry.
+    /// Formats the next batch of entries as table rows. The header is emitted before the first entry.
     pub fn lines(&mut self, entries: &[KeyEntry]) -> Vec<String> {
         let mut rows = Vec::new();
         if !self.has_header && !entries.is_empty() {
@@ -79,19 +81,19 @@ impl Listing {
     }
 }
 
-/// An event of a watch, taken apart for output.
+/// A watch event, broken down into fields for output.
 #[derive(Debug)]
 pub struct Told<'a> {
-    /// The kind, as output names it.
+    /// The event type as it appears in output, such as "put" or "delete".
     pub kind: &'static str,
-    /// The key and its revision, if the event is about a key.
+    /// The key and its revision, if the event concerns a key.
     pub key: Option<(&'a [u8], Revision)>,
-    /// The value, if the key has one and the watch brings values.
+    /// The key's value, if the event has one and the watch includes values.
     pub value: Option<&'a [u8]>,
 }
 
 impl<'a> Told<'a> {
-    /// The parts of an event.
+    /// Extracts the output fields from a watch event.
     #[must_use]
     pub fn of(event: &'a Event, keys_only: bool) -> Self {
         let of_entry = |kind, entry: &'a KeyEntry| Self {
@@ -111,13 +113,13 @@ impl<'a> Told<'a> {
         }
     }
 
-    /// Whether the event only brings a newer token.
+    /// Returns whether this is a progress event, which only carries a newer watch token.
     #[must_use]
     pub fn is_progress(&self) -> bool {
         self.kind == "progress"
     }
 
-    /// The line for people.
+    /// Formats the event as a human-readable line.
     #[must_use]
     pub fn line(&self) -> String {
         let kind = self.kind;

@@ -1,4 +1,4 @@
-//! The options of commands on keys, and the calls that they stand for.
+//! Command-line options for key commands, and the client calls that they translate to.
 
 use std::{ffi::OsString, time::Duration};
 
@@ -8,24 +8,24 @@ use crate::{
     text,
 };
 
-/// Keys in byte order.
+/// A range of keys in byte order.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Range {
-    /// Only keys that begin with this; write -- before a prefix that begins with -
+    /// Only include keys with this prefix; put -- before a prefix that starts with -
     pub prefix: Option<OsString>,
-    /// Only keys from this one on
+    /// Only include keys greater than or equal to this key
     #[arg(long, value_name = "KEY")]
     pub from: Option<OsString>,
-    /// Only keys below this one
+    /// Only include keys less than this key
     #[arg(long, value_name = "KEY")]
     pub to: Option<OsString>,
 }
 
 impl Range {
-    /// Its keys.
+    /// Returns the key range that the options select.
     ///
     /// # Errors
-    /// If the bounds are swapped, as people do for a scan in reverse.
+    /// Fails if `--to` is empty, or if `--from` is greater than `--to`, which is a common mistake with reverse scans.
     pub fn keys(&self) -> std::result::Result<Keys, String> {
         let [prefix, from, to] =
             [&self.prefix, &self.from, &self.to].map(|is| is.as_ref().map(|is| is.as_encoded_bytes()));
@@ -46,33 +46,33 @@ impl Range {
     }
 }
 
-/// Lists keys.
+/// Lists the keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Scan {
-    /// The keys.
+    /// The range of keys to list.
     #[command(flatten)]
     pub range: Range,
-    /// The highest key first
+    /// List keys in descending order
     #[arg(long)]
     pub reverse: bool,
-    /// At most this many keys
+    /// Maximum number of keys to list
     #[arg(long, value_name = "N", value_parser = text::number::<u64>)]
     pub limit: Option<u64>,
-    /// Leave the values out
+    /// Print only keys, without their values
     #[arg(long)]
     pub keys_only: bool,
 }
 
 impl Scan {
-    /// The scan.
+    /// Builds the scan request that the options describe.
     ///
     /// # Errors
-    /// As [`Range::keys`].
+    /// Fails if the range is invalid, like [`Range::keys`].
     pub fn call(&self, client: &Client) -> std::result::Result<scan::Scan, String> {
         Ok(self.apply_to(client.scan(self.range.keys()?)))
     }
 
-    /// Gives a scan of the range the other options.
+    /// Applies the `--reverse`, `--limit` and `--keys-only` options to an existing scan request.
     pub fn apply_to(&self, mut scan: scan::Scan) -> scan::Scan {
         if self.reverse {
             scan = scan.reverse();
@@ -90,24 +90,25 @@ impl Scan {
 /// Shows, sets or removes the time to live of a key.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Ttl {
-    /// The key
+    /// The key whose time to live to show or change
     pub key: OsString,
-    /// Give the key this time to live, counted from now; its value and its revision stay
+    /// Set the key's time to live, counted from now; its value and revision are unchanged
     #[arg(long, value_name = "DURATION", value_parser = super::ttl, group = "change")]
     pub set: Option<Duration>,
-    /// Make the key permanent; its value and its revision stay
+    /// Make the key permanent; its value and revision are unchanged
     #[arg(long, group = "change")]
     pub remove: bool,
-    /// Change it only if the key is at this revision
+    /// Only make the change if the key is at this revision
     #[arg(long, value_name = "REVISION", requires = "change", value_parser = text::positive)]
     pub if_revision: Option<u64>,
 }
 
 impl Ttl {
-    /// The key's revision and the time that it has left afterwards; `None` if it is absent.
+    /// Runs the command, and returns the key's revision and its remaining TTL afterwards. Returns `None` if the key is
+    /// absent.
     ///
     /// # Errors
-    /// Those of [`Client::ttl`], [`Client::renew`] or [`Client::remove_ttl`].
+    /// Returns any error from [`Client::ttl`], [`Client::renew`] or [`Client::remove_ttl`].
     pub async fn run(&self, client: &Client) -> Result<Option<(Revision, Option<Duration>)>> {
         let key = self.key.as_encoded_bytes();
         let mut renew = match self.set {
@@ -128,24 +129,24 @@ impl Ttl {
     }
 }
 
-/// Adds to a counter.
+/// Increments a counter.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Incr {
-    /// The key; an absent one counts as 0
+    /// The counter's key; a missing key counts as 0
     pub key: OsString,
-    /// The number to add; it may be negative
+    /// The amount to add, which may be negative
     #[arg(default_value = "1", allow_negative_numbers = true, value_parser = summand)]
     pub by: i64,
-    /// The time to live if the key is new; a key that exists keeps its own
+    /// Time to live if the key is created; an existing key keeps its current one
     #[arg(long, value_name = "DURATION", value_parser = super::ttl)]
     pub ttl: Option<Duration>,
 }
 
 impl Incr {
-    /// The new number.
+    /// Increments the counter and returns its new value.
     ///
     /// # Errors
-    /// Those of [`Client::increment`].
+    /// Returns any error from [`Client::increment`].
     pub async fn run(&self, client: &Client) -> Result<i64> {
         let increment = client.increment(self.key.as_encoded_bytes(), self.by);
         match self.ttl {
@@ -155,36 +156,36 @@ impl Incr {
     }
 }
 
-/// Reads the number that is added to a counter.
+/// Parses the amount to add to a counter.
 pub fn summand(text: &str) -> std::result::Result<i64, String> {
     let advice = |_| "write a whole number that fits into 64 bits, without separators, as in 1000 or -5".to_owned();
     text.trim().parse().map_err(advice)
 }
 
-/// Follows changes.
+/// Watches keys for changes.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Watch {
-    /// Only keys that begin with this; write -- before a prefix that begins with -
+    /// Only watch keys with this prefix; put -- before a prefix that starts with -
     pub prefix: Option<OsString>,
-    /// Only this key
+    /// Watch only this key
     #[arg(long, conflicts_with = "prefix")]
     pub key: Option<OsString>,
-    /// Resume where an earlier watch of the same keys ended
+    /// Resume from the token at which an earlier watch of the same keys stopped
     #[arg(long, value_name = "TOKEN", value_parser = token)]
     pub after: Option<WatchToken>,
-    /// First list the existing keys
+    /// List the existing keys before watching for changes
     #[arg(long, conflicts_with = "after")]
     pub initial: bool,
-    /// Leave the values out
+    /// Print only keys, without their values
     #[arg(long)]
     pub keys_only: bool,
 }
 
 impl Watch {
-    /// Starts the watch.
+    /// Starts the watch that the options describe.
     ///
     /// # Errors
-    /// Those of [`Client::watch`].
+    /// Fails if `--key` is not a valid key, or with any error from [`Client::watch`].
     pub async fn start(&self, client: &Client) -> Result<crate::api::operations::watch::Watching> {
         let mut watch = client.watch(match (&self.key, &self.prefix) {
             (Some(key), _) => Keys::key(kv_core::types::Key::new(key.as_encoded_bytes().to_vec())?.as_bytes()),
@@ -208,25 +209,25 @@ fn token(text: &str) -> std::result::Result<WatchToken, String> {
     text.trim().trim_matches('"').parse::<WatchToken>().map_err(|error| error.to_string())
 }
 
-/// Takes a lock.
+/// Acquires a lock.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Lock {
-    /// The key of the lock
+    /// The key that represents the lock
     #[arg(allow_hyphen_values = true)]
     pub name: OsString,
-    /// The lock is free this long after its holder has died; a living holder renews it
+    /// How long until the lock expires if its holder dies; a live holder keeps renewing it
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = super::ttl)]
     pub ttl: Duration,
-    /// Wait at most this long for another holder; 0 tries once
+    /// Maximum time to wait if the lock is already held; 0 tries only once
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = text::duration)]
     pub wait: Duration,
 }
 
 impl Lock {
-    /// Takes the lock. Its key holds `holder` meanwhile.
+    /// Acquires the lock. While it is held, the lock's key has `holder` as its value.
     ///
     /// # Errors
-    /// Those of [`Client::lock`].
+    /// Returns any error from [`Client::lock`].
     pub async fn take(
         &self,
         client: &Client,

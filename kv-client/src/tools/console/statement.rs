@@ -1,4 +1,4 @@
-//! The language of transactions: one statement a line, in the [words](super::words) of that line.
+//! The transaction language. Each line holds one statement, and is split into [words](super::words).
 //!
 //! ```text
 //! require KEY REVISION
@@ -22,7 +22,7 @@ use crate::{
     model::types::{Entry, Revision},
 };
 
-/// The forms of all statements.
+/// The syntax of each statement, as shown to users.
 pub const FORMS: [&str; 6] = [
     "require KEY REVISION",
     "require-absent KEY",
@@ -32,35 +32,35 @@ pub const FORMS: [&str; 6] = [
     "incr KEY BY",
 ];
 
-/// One part of a transaction.
+/// One statement of a transaction: a key and the operation to perform on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
     key: Key,
     verb: Verb,
 }
 
-/// The thing that a statement does with its key.
+/// The operation that a statement performs on its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// The key must be at this revision; 0 stands for an absent key.
+    /// Requires the key to be at this revision. Revision 0 requires the key to be absent.
     Require(Revision),
     /// Reads the key.
     Get,
-    /// Writes a value, with a time to live.
+    /// Writes a value, with an optional time to live.
     Put(Vec<u8>, Option<Duration>),
-    /// Writes a value, and keeps the key's deadline.
+    /// Writes a value, keeping the key's existing expiry time.
     PutKeepingTtl(Vec<u8>),
     /// Deletes the key.
     Delete,
-    /// Adds to a counter.
+    /// Adds this amount to the counter stored in the key.
     Increment(i64),
 }
 
 impl Statement {
-    /// A statement.
+    /// Creates a statement.
     ///
     /// # Errors
-    /// If the key or the value is out of bounds.
+    /// Fails if the key or the value violates the size limits.
     pub fn new(key: Vec<u8>, verb: Verb) -> Result<Self, String> {
         let refused = |error: kv_core::error::Error| error.message().to_owned();
         if let Verb::Put(value, _) | Verb::PutKeepingTtl(value) = &verb {
@@ -69,10 +69,10 @@ impl Statement {
         Ok(Self { key: Key::new(key).map_err(refused)?, verb })
     }
 
-    /// Reads a line; `None` if it is blank or a comment.
+    /// Parses one line into a statement. Returns `None` if the line is blank or a comment.
     ///
     /// # Errors
-    /// The cause and the remedy.
+    /// Returns a message that explains what is wrong and how to fix it.
     pub fn parse(line: &str) -> Result<Option<Self>, String> {
         let mut words = words::split(line)?;
         if words.last().and_then(Word::bare).is_some_and(|last| last.ends_with(';')) {
@@ -120,23 +120,23 @@ impl Statement {
         Self::new(key, verb).map(Some)
     }
 
-    /// Its key.
+    /// Returns the key that the statement operates on.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         self.key.as_bytes()
     }
 
-    /// Its verb.
+    /// Returns the operation that the statement performs.
     #[must_use]
     pub fn verb(&self) -> &Verb {
         &self.verb
     }
 }
 
-/// The form of the statement with this name, in any case.
+/// Returns the syntax of the statement called `name`, which is matched case-insensitively.
 ///
 /// # Errors
-/// If there is none.
+/// Fails if there is no such statement.
 pub fn form(name: &str) -> Result<&'static str, String> {
     let plain = name.to_ascii_lowercase().replace('_', "-");
     let plain = if plain == "delete" { "del" } else { &plain };
@@ -149,7 +149,7 @@ pub fn form(name: &str) -> Result<&'static str, String> {
     })
 }
 
-/// Takes `--ttl D` or `--ttl=D` out of the words.
+/// Removes a `--ttl D` or `--ttl=D` option from `words`, and returns its duration.
 fn take_ttl(words: &mut Vec<Word>) -> Result<Option<Duration>, String> {
     let is_ttl = |word: &Word| word.bare().is_some_and(|word| word == "--ttl" || word.starts_with("--ttl="));
     let Some(at) = words.iter().position(is_ttl) else { return Ok(None) };
@@ -174,7 +174,7 @@ fn revision(word: &[u8]) -> Result<Revision, String> {
     })
 }
 
-/// The transaction that these statements make.
+/// Builds a transaction from the given statements.
 pub fn transaction(statements: &[Statement]) -> Transaction {
     statements.iter().fold(Transaction::new(), |transaction, statement| {
         let key = statement.key();
@@ -191,21 +191,22 @@ pub fn transaction(statements: &[Statement]) -> Transaction {
     })
 }
 
-/// The result of one `get`, `put`, `del` or `incr`.
+/// The result of one `get`, `put`, `del` or `incr` statement.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Done<'a> {
-    /// The name of the statement.
+    /// The statement's name, such as "get" or "put".
     pub name: &'static str,
-    /// Its key.
+    /// The key that the statement operated on.
     pub key: &'a [u8],
-    /// The revision that was read or written; 0 if the key was absent. `None` for a read that the shard has forgotten.
+    /// The revision that was read or written, or 0 if the key was absent. `None` for a read whose result the shard no
+    /// longer has cached.
     pub revision: Option<Revision>,
-    /// The value that was read.
+    /// The value that a `get` read, if the key was present.
     pub value: Option<&'a [u8]>,
 }
 
 impl Done<'_> {
-    /// The line for people.
+    /// Formats the result as a human-readable line.
     #[must_use]
     pub fn line(&self) -> String {
         let result = match (self.revision, self.value) {
@@ -218,13 +219,13 @@ impl Done<'_> {
     }
 }
 
-/// The results of a transaction, in the order of its statements.
+/// Returns the results of a committed transaction in statement order. `require` statements have no result.
 #[must_use]
 pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec<Done<'a>> {
     let mut revisions = committed.revisions.iter().copied();
     let mut reads = committed.reads.iter().flatten();
     let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(_));
-    // The revisions of increments come last.
+    // The revisions of increments come last in `committed.revisions`.
     let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();
     let done = |statement: &'a Statement| {
         let (name, revision, value) = match statement.verb {

@@ -1,4 +1,4 @@
-//! The options of commands on topics, and the lines that people read of them.
+//! Command-line options for topic commands, and their human-readable output.
 
 use std::time::Duration;
 
@@ -13,27 +13,28 @@ use crate::{
 /// Creates a topic.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Create {
-    /// Its name: 1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'
+    /// The topic's name: 1 to 128 characters from A-Z, a-z, 0-9, '.', '_' and '-'
     pub topic: String,
-    /// Partitions, 1 to 64; each keeps the order of its messages, and their number never changes
+    /// Number of partitions, from 1 to 64; each keeps its messages in order, and the number can't be changed later
     #[arg(long, value_name = "N", default_value = "1", value_parser = text::number::<u32>)]
     pub partitions: u32,
     /// Delete each message once all groups have acknowledged or discarded it
     #[arg(long)]
     pub queue: bool,
-    /// Groups that exist from the start; one that joins a queue later misses all that the others have settled
+    /// Consumer groups to create with the topic; a group that joins a queue later misses messages that the other groups
+    /// already settled
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub group: Vec<String>,
-    /// Give each group the messages of a partition one at a time, in their order; one that fails holds up the others
+    /// Deliver each partition's messages to a group one at a time, in order; a failing message blocks those behind it
     #[arg(long)]
     pub ordered: bool,
-    /// Its limits.
+    /// The limits for the new topic.
     #[command(flatten)]
     pub limits: Limits,
 }
 
 impl Create {
-    /// The options of the new topic.
+    /// Returns the options with which to create the topic.
     pub fn options(&self) -> TopicOptions {
         self.limits.over(TopicOptions {
             partitions: self.partitions,
@@ -45,34 +46,36 @@ impl Create {
     }
 }
 
-/// The limits that a command sets.
+/// Topic limits that can be set on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Limits {
-    /// Limit of messages in each partition, or none (the default of a new topic)
+    /// Maximum number of messages per partition, or none (the default for a new topic)
     #[arg(long, value_name = "N", value_parser = number_limit::<u64>)]
     pub max_messages: Option<Limit<u64>>,
-    /// Limit of bytes in each partition, as in 64MiB, or none; a new topic has 1GiB
+    /// Maximum size of each partition, such as 64MiB, or none; the default for a new topic is 1GiB
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     pub max_bytes: Option<Limit<u64>>,
-    /// Drop each message after this time, or none; a new topic has none
+    /// Drop messages older than this, or none (the default for a new topic)
     #[arg(long, value_name = "DURATION", value_parser = age_limit)]
     pub max_age: Option<Limit<Duration>>,
-    /// A message goes to a group's dead-letter queue after this many deliveries, or none; a new topic has 10
+    /// Number of deliveries after which a message moves to the group's dead-letter queue, or none; the default for a
+    /// new topic is 10
     #[arg(long, value_name = "N", value_parser = number_limit::<u32>)]
     pub max_attempts: Option<Limit<u32>>,
-    /// What to do at a limit: refuse (the default of a new topic) or drop-oldest
+    /// What to do when a limit is reached: refuse (the default for a new topic) or drop-oldest
     #[arg(long, value_name = "POLICY", value_parser = when_full)]
     pub when_full: Option<WhenFull>,
-    /// The pause after a failed attempt, which doubles from MIN up to MAX, as in 1s..10m; a new topic has 10s..10s
+    /// Retry delay after a failed delivery, doubling from MIN up to MAX, such as 1s..10m; the default for a new topic
+    /// is 10s..10s
     #[arg(long, value_name = "MIN..MAX", value_parser = backoff)]
     pub backoff: Option<(Duration, Duration)>,
-    /// Remember the id of a publish for this time, at most a day; a new topic has 5m
+    /// How long publish ids are kept for deduplication, at most one day; the default for a new topic is 5m
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
     pub dedup_window: Option<Duration>,
 }
 
 impl Limits {
-    /// These limits in place of those of the options.
+    /// Returns `options`, overridden by the limits that were given on the command line.
     pub fn over(&self, options: TopicOptions) -> TopicOptions {
         let (min_backoff, max_backoff) = self.backoff.unwrap_or((options.min_backoff, options.max_backoff));
         TopicOptions {
@@ -89,18 +92,18 @@ impl Limits {
     }
 }
 
-/// Follows a topic.
+/// Subscribes to a topic.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Subscribe {
-    /// The topic
+    /// The topic to subscribe to
     pub topic: String,
-    /// Where to begin: start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an
-    /// earlier subscriber has ended
+    /// Where to start: start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an
+    /// earlier subscriber stopped
     #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: Start,
 }
 
-/// The line for people.
+/// Formats a topic message as a human-readable line.
 #[must_use]
 pub fn message_line(message: &Message) -> String {
     let key = message.key.as_ref().map(|key| format!("key {}  ", shown(key))).unwrap_or_default();
@@ -109,7 +112,7 @@ pub fn message_line(message: &Message) -> String {
     format!("partition {}  offset {}  {reason}{key}{}", message.partition, message.offset, shown(&message.value))
 }
 
-/// The same for the result of a publish.
+/// Formats the result of a publish as a human-readable line.
 #[must_use]
 pub fn published_line(published: &Published) -> String {
     let place = if published.is_delayed { "delayed".to_owned() } else { format!("offset {}", published.offset) };
@@ -117,7 +120,8 @@ pub fn published_line(published: &Published) -> String {
     format!("partition {}  {place}{duplicate}", published.partition)
 }
 
-/// The same for any item of a subscriber.
+/// Formats an item received by a subscriber, either a message or a notice of dropped messages, as a human-readable
+/// line.
 #[must_use]
 pub fn received_line(received: &Received) -> String {
     match received {
@@ -128,7 +132,8 @@ pub fn received_line(received: &Received) -> String {
     }
 }
 
-/// The options that `kv topic change` sets, each with its name: the limits, and then the times.
+/// Formats each option that `kv topic change` can set as its name and value. The five limits come first, followed by
+/// the backoff and the deduplication window.
 #[must_use]
 pub fn changeable_options(options: &TopicOptions) -> [String; 7] {
     let limit = |limit: Option<String>| limit.unwrap_or_else(|| "none".to_owned());
@@ -147,7 +152,8 @@ pub fn changeable_options(options: &TopicOptions) -> [String; 7] {
     ]
 }
 
-/// The state of a topic for people: its settings, then a line for each partition and each group.
+/// Formats a topic's status as human-readable lines: its settings, followed by one line per partition and one per
+/// group.
 #[must_use]
 pub fn status_lines(status: &TopicStatus) -> Vec<String> {
     let options = &status.options;
@@ -161,7 +167,7 @@ pub fn status_lines(status: &TopicStatus) -> Vec<String> {
         limits.join("  "),
     ];
 
-    // Scripts that read these lines by their numbers keep working for topics that use nothing of level 4.
+    // Omit this line for topics that use no level 4 features, so that scripts which rely on line numbers keep working.
     if options.is_ordered || *times != changeable_options(&TopicOptions::default())[5..] {
         lines.push(times.join("  ") + if options.is_ordered { "  ordered" } else { "" });
     }

@@ -1,12 +1,12 @@
-//! Splits a line into words, each of any bytes.
+//! Splits a line into words, each of which can contain arbitrary bytes.
 //!
-//! Spaces and tabs part words, and a word that begins with `#` begins a comment. A quote counts only at the beginning of
-//! a word, so `it's` and `{"a":1}` are taken as they are. Between single quotes every character stands for itself.
-//! Between double quotes a backslash begins an escape: `\n`, `\r`, `\t`, `\0`, `\\`, `\"`, `\'`, `\xff`, `\u{20ac}`.
-//! These include the escapes with which [`shown`](super::shown) writes bytes.
+//! Words are separated by spaces and tabs, and a word that starts with `#` starts a comment. Quotes are only special at
+//! the start of a word, so `it's` and `{"a":1}` are taken literally. Inside single quotes, every character is literal.
+//! Inside double quotes, a backslash starts an escape sequence: `\n`, `\r`, `\t`, `\0`, `\\`, `\"`, `\'`, `\xff` or
+//! `\u{20ac}`. This covers all escapes that [`shown`](super::shown) produces.
 //!
-//! Invariant: no text is cut off in silence. In `put title Issue #12` the `#12` may be a comment or the rest of the value. So
-//! behind a key or a value without quotes, a comment needs a space after its `#`.
+//! Invariant: text is never silently truncated. In `put title Issue #12`, the `#12` could be either a comment or the
+//! rest of the value. A comment that follows an unquoted key or value must therefore have a space after its `#`.
 
 use std::str::Chars;
 
@@ -14,28 +14,28 @@ use super::shown;
 
 const SPACES: [char; 2] = [' ', '\t'];
 
-/// A word of a line.
+/// One word of a tokenized line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Word {
-    /// Its bytes, without quotes and escapes.
+    /// The word's contents, with quotes removed and escapes resolved.
     pub bytes: Vec<u8>,
-    /// Whether it stood in quotes. Then it is never an option.
+    /// Whether the word was quoted. A quoted word is never treated as an option.
     pub is_quoted: bool,
-    /// Whether it has no quotes, and the comment behind it looks like more of its text.
+    /// Whether the word is unquoted and followed by a comment that could have been meant as part of its text.
     may_continue: bool,
 }
 
 impl Word {
-    /// Its text, unless it stood in quotes.
+    /// Returns the word's text, or `None` if it was quoted.
     #[must_use]
     pub fn bare(&self) -> Option<&str> {
         std::str::from_utf8(&self.bytes).ok().filter(|_| !self.is_quoted)
     }
 
-    /// Checks that a word which is a key or a value surely ends here.
+    /// Checks that this word, used as a key or value, is not followed by an ambiguous comment.
     ///
     /// # Errors
-    /// If the comment behind it may be meant as a part of it.
+    /// Fails if the comment that follows could have been meant as part of the key or value.
     pub fn check_end(&self) -> Result<(), String> {
         if !self.may_continue {
             return Ok(());
@@ -47,10 +47,11 @@ impl Word {
     }
 }
 
-/// The words of a line, up to a comment.
+/// Splits a line into words, ignoring any trailing comment.
 ///
 /// # Errors
-/// The cause and the remedy, if quotes or escapes are wrong, or a character would be misread.
+/// Fails on malformed quotes or escapes, and on characters that are easily misread, such as typographic quotes or
+/// invisible characters. The message explains how to fix the problem.
 pub fn split(line: &str) -> Result<Vec<Word>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start_matches(SPACES);
@@ -82,7 +83,8 @@ fn bare(text: &str) -> Result<(Vec<u8>, &str), String> {
     }
 }
 
-/// The bytes up to the closing quote, and the text behind it.
+/// Parses a quoted word, starting just after its opening quote. Returns the word's bytes and the text after the closing
+/// quote.
 fn quoted(text: &str, quote: char) -> Result<(Vec<u8>, &str), String> {
     let mut bytes = Vec::new();
     let mut characters = text.chars();
@@ -100,7 +102,7 @@ fn quoted(text: &str, quote: char) -> Result<(Vec<u8>, &str), String> {
     }
 }
 
-/// Reads the part of an escape behind its backslash.
+/// Parses an escape sequence, starting just after its backslash, and appends the result to `bytes`.
 fn escape(characters: &mut Chars, bytes: &mut Vec<u8>) -> Result<(), String> {
     let is_hex = |digits: &&str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     match characters.next() {

@@ -1,4 +1,4 @@
-//! The load's target for a kv cluster.
+//! The load generator's target implementation for a kv cluster.
 
 use bytes::Bytes;
 
@@ -11,14 +11,14 @@ use crate::{
     },
 };
 
-/// A client, with the options of its operations.
+/// A load target that sends operations through a kv client, with the given consistency and durability.
 #[derive(Clone, Debug)]
 pub struct Kv {
-    /// The client.
+    /// The client through which operations are sent.
     pub client: Client,
-    /// The consistency of gets.
+    /// The consistency level for gets.
     pub consistency: Consistency,
-    /// The durability of puts; `None` for the cluster's default.
+    /// The durability for puts, or `None` for the cluster's default.
     pub durability: Option<Durability>,
 }
 

@@ -1,4 +1,5 @@
-//! The keys of a load. They are drawn from a seed, so that the same plan uses the same keys.
+//! Key selection for the load generator. Keys are chosen by a seeded random number generator, so the same plan always
+//! uses the same keys.
 
 use std::{
     fmt::Write,
@@ -8,33 +9,33 @@ use std::{
 
 use kv_core::types::KEY_BYTES_MAX;
 
-/// The distribution of the keys.
+/// The distribution from which keys are chosen.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Choice {
-    /// All keys are equally frequent.
+    /// All keys are equally likely.
     Uniform,
-    /// The key of rank r is about r^-skew times as frequent as the first. The skew is above 0 and below 1; YCSB uses
-    /// 0.99.
+    /// A Zipfian distribution with the given skew: the key of rank r is about r^-skew times as likely as the first key.
+    /// The skew must be strictly between 0 and 1. YCSB uses 0.99.
     Zipf(f64),
-    /// Each put uses a new key, numbered from 0. Gets are uniform among the keys used so far.
+    /// Each put writes a new key, numbered sequentially from 0. Gets choose uniformly among the keys used so far.
     New,
 }
 
-/// The keys of a load: a prefix and a number, padded with zeros to a length.
+/// The key space of a workload. Each key is a prefix followed by a number, zero-padded to a fixed length.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Keys {
-    /// The prefix.
+    /// The prefix shared by all keys.
     pub prefix: String,
     /// Length of each key in bytes.
     pub bytes: usize,
-    /// Number of different keys. Not used with [`Choice::New`], which has no end.
+    /// Number of distinct keys. Not used to choose keys with [`Choice::New`], whose key space is unbounded.
     pub count: u64,
-    /// The distribution.
+    /// The distribution from which keys are chosen.
     pub choice: Choice,
 }
 
 impl Keys {
-    /// The key with this number.
+    /// Returns the key with the given number.
     #[must_use]
     pub fn key(&self, number: u64) -> String {
         let mut key = String::with_capacity(self.bytes);
@@ -42,19 +43,21 @@ impl Keys {
         key
     }
 
-    /// Replaces the contents of `key`, so that a caller needs only one buffer.
+    /// Formats the key with the given number into `key`, replacing its contents so that the caller can reuse one
+    /// buffer.
     pub(super) fn write_key(&self, number: u64, key: &mut String) {
-        // A formatter would pad with a dynamic call for each zero.
+        // Pad manually, because the formatter would make a dynamic call for each zero.
         let digits = number.max(1).ilog10() as usize + 1;
         key.clone_from(&self.prefix);
         key.extend(iter::repeat_n('0', self.bytes.saturating_sub(self.prefix.len() + digits)));
         write!(key, "{number}").expect("a string takes any text");
     }
 
-    /// Checks that keys of this length exist.
+    /// Validates the key configuration.
     ///
     /// # Errors
-    /// A description for people, if a key would be too long, if there are no keys, or if the skew is out of bounds.
+    /// Returns a human-readable message if the key length exceeds the limit or is too short for the prefix and number,
+    /// if there are no keys, or if the skew is out of range.
     pub fn check(&self) -> Result<(), String> {
         if self.bytes > KEY_BYTES_MAX {
             return Err(format!("keys of {} bytes: at most {KEY_BYTES_MAX} are possible", self.bytes));
@@ -76,7 +79,7 @@ impl Keys {
     }
 }
 
-/// Draws the numbers of keys.
+/// Chooses key numbers according to the configured distribution.
 #[derive(Debug)]
 pub(super) enum Chooser {
     Uniform { count: u64 },
@@ -93,7 +96,7 @@ impl Chooser {
         }
     }
 
-    /// All numbers chosen so far are below this.
+    /// Returns an exclusive upper bound on the key numbers chosen so far.
     pub(super) fn used(&self) -> u64 {
         match self {
             Self::Uniform { count } => *count,
@@ -112,13 +115,13 @@ impl Chooser {
     }
 }
 
-/// Gray et al., "Quickly Generating Billion-Record Synthetic Databases" (SIGMOD 1994), section 3.2, in the version of
-/// YCSB: exact for the first two ranks, approximate for the others. Neighbouring ranks are not scattered over the keys,
-/// because the ring does that.
+/// A Zipfian rank generator, using YCSB's variant of the algorithm in Gray et al., "Quickly Generating Billion-Record
+/// Synthetic Databases" (SIGMOD 1994), section 3.2. It is exact for the first two ranks and approximate for the rest.
+/// Adjacent ranks are not scattered over the key space, because the hash ring already does that.
 #[derive(Debug)]
 pub(super) struct Zipf {
     count: f64,
-    /// Sum of rank^-skew over all ranks.
+    /// The normalization constant: the sum of rank^-skew over all ranks.
     zeta: f64,
     second: f64,
     alpha: f64,
@@ -139,7 +142,7 @@ impl Zipf {
         }
     }
 
-    /// The rank, from 0, for a uniform random number in [0, 1).
+    /// Maps a uniform random number in [0, 1) to a zero-based rank.
     fn rank(&self, uniform: f64) -> u64 {
         let scaled = uniform * self.zeta;
         if scaled < 1.0 {

@@ -1,12 +1,14 @@
-//! A load generator: `kv bench` uses it, and other programs can run the same load on another store.
+//! A load generator. `kv bench` uses it, and other programs can use it to run the same workload against a different
+//! store.
 //!
-//! Operations are drawn from a seed. In a **closed loop** a fixed number is outstanding, so a slow store gets fewer
-//! operations. In an **open loop** operations are due at an even rate, and each latency counts from the time when the
-//! operation was due, so that it includes the time for which the operation had to wait. An operation counts in the
-//! window in which it ends. Windows follow one another under the same load.
+//! Operations are generated from a seed. In a **closed loop**, a fixed number of operations is in flight, so a slow
+//! store receives fewer operations. In an **open loop**, operations are scheduled at a constant rate, and latency is
+//! measured from the scheduled time, so it includes any time that an operation spent waiting to start. Each operation
+//! is counted in the measurement window in which it finishes. Consecutive windows can be measured while the load keeps
+//! running.
 //!
-//! *Not included*: callers on several threads (they are tasks of the runtime in which the load is started), and rates
-//! that change over time.
+//! *Not supported*: dedicated worker threads (workers are tasks on the runtime that starts the load), and rates that
+//! change over time.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), String> {
@@ -51,55 +53,57 @@ use values::Values;
 
 use crate::model::poison::lock;
 
-/// A store under load.
+/// A key-value store that the load generator can run against.
 pub trait Target: Clone + Send + Sync + 'static {
     /// Writes a key.
     ///
     /// # Errors
-    /// A name for the kind of failure. Failures are counted by name, so there should be few different ones.
+    /// Returns a name for the kind of failure. Failures are counted by name, so the number of distinct names should be
+    /// small.
     fn put(&self, key: &str, value: &Bytes) -> impl Future<Output = Result<(), String>> + Send;
 
     /// Reads a key, and returns whether it exists.
     ///
     /// # Errors
-    /// Those of [`Target::put`].
+    /// Returns a name for the kind of failure, like [`Target::put`].
     fn get(&self, key: &str) -> impl Future<Output = Result<bool, String>> + Send;
 }
 
-/// The time at which operations begin.
+/// Determines when the load generator starts each operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// Closed loop: an operation begins when an earlier one has been answered.
+    /// Closed loop: a new operation starts when an earlier one completes.
     Closed,
-    /// Open loop: operations are due at this rate. At most [`Plan::out`] are outstanding; the others wait, which counts
-    /// as latency.
+    /// Open loop: operations are scheduled at a fixed rate. At most [`Plan::out`] are in flight. The rest wait, and
+    /// their waiting time counts as latency.
     Open {
-        /// Operations due in a second.
+        /// Number of operations scheduled per second.
         per_second: f64,
     },
 }
 
-/// The description of a load.
+/// The configuration of a workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// Percentage of puts; the other operations are gets.
+    /// Percentage of operations that are puts. The rest are gets.
     pub put_percent: u8,
-    /// The time at which operations begin.
+    /// Whether operations run in a closed loop or at a fixed rate.
     pub pace: Pace,
-    /// Most operations that are outstanding at once.
+    /// Maximum number of operations in flight.
     pub out: u32,
-    /// The keys.
+    /// The key space and the key distribution.
     pub keys: Keys,
     /// Size of each value in bytes.
     pub value_bytes: usize,
-    /// Number of operations after which the load ends; `None` if it runs until it is stopped.
+    /// Total number of operations to run, or `None` to run until stopped.
     pub count: Option<u64>,
-    /// The seed of keys and values. With the same seed each caller makes the same choices.
+    /// The random seed for keys and values. Given the same seed, each worker makes the same choices.
     pub seed: u64,
 }
 
 impl Default for Plan {
-    /// Half puts, half gets, 64 outstanding, on 10,000 keys of 16 bytes with values of 100 bytes.
+    /// Returns a plan with 50% puts and 50% gets, 64 operations in flight, 10,000 keys of 16 bytes, and 100-byte
+    /// values.
     fn default() -> Self {
         let keys = Keys { prefix: "bench/".to_owned(), bytes: 16, count: 10_000, choice: Choice::Uniform };
         Self { put_percent: 50, pace: Pace::Closed, out: 64, keys, value_bytes: 100, count: None, seed: 1 }
@@ -107,7 +111,8 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Random bytes of the size of a value. A load gives each key other such bytes, so that no layer can compress them.
+    /// Returns a sample value of `value_bytes` random bytes. A running load uses different random bytes for each key,
+    /// so that no layer can compress the values.
     #[must_use]
     pub fn value(&self) -> Bytes {
         let mut random = fastrand::Rng::with_seed(self.seed);
@@ -115,32 +120,32 @@ impl Plan {
     }
 }
 
-/// The result of a load between two moments.
+/// The results of a load during one measurement window.
 #[derive(Debug)]
 pub struct Window {
-    /// The length of the window.
+    /// The duration of the measurement window.
     pub elapsed: Duration,
-    /// The operations that ended in it.
+    /// The results of the operations that finished during the window.
     pub record: Record,
-    /// Operations of an open loop that were due at the end of the window but had not begun.
+    /// In an open loop, the number of operations that were due but had not started by the end of the window.
     pub waiting: u64,
 }
 
 impl Window {
-    /// Number of operations that succeeded.
+    /// Returns the number of successful operations in the window.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.record.operations()
     }
 
-    /// Operations that succeeded, per second.
+    /// Returns the throughput in successful operations per second.
     #[must_use]
     pub fn per_second(&self) -> f64 {
         self.operations() as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 }
 
-/// A running load. Dropping it ends it at once.
+/// A running workload. Dropping it aborts the workload immediately.
 pub struct Load {
     shared: Arc<Shared>,
     callers: JoinSet<()>,
@@ -159,7 +164,7 @@ struct Shared {
     chooser: Chooser,
     schedule: Option<Schedule>,
     stopped: AtomicBool,
-    /// Number of operations that callers have asked to begin, if the plan sets a count.
+    /// Number of operations that workers have tried to start. Only maintained if the plan has a `count`.
     begun: AtomicU64,
     results: Mutex<LoadResults>,
 }
@@ -167,15 +172,15 @@ struct Shared {
 #[derive(Debug)]
 struct LoadResults {
     record: Record,
-    /// Failures by name. Unlike the record, they are never cleared.
+    /// Cumulative failure counts by name. Unlike `record`, they are never reset.
     failures: BTreeMap<String, u64>,
 }
 
 impl Load {
-    /// Starts the callers, spread evenly over the targets. Must be called within a Tokio runtime.
+    /// Starts the load's worker tasks, distributed evenly over `targets`. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// A description for people, if the plan can't be carried out.
+    /// Returns a human-readable message if the plan is invalid or can't be started.
     pub fn start<T: Target>(targets: Vec<T>, plan: Plan) -> Result<Self, String> {
         plan.keys.check()?;
         if targets.is_empty() || plan.out == 0 {
@@ -208,21 +213,21 @@ impl Load {
         Ok(Self { shared, callers })
     }
 
-    /// Watches the load for this long, and returns the operations that ended in this time.
+    /// Measures the load for the given duration, and returns the results of the operations that finished in that time.
     pub async fn window(&self, length: Duration) -> Window {
         let began = self.begin();
         tokio::time::sleep(length).await;
         self.end(began)
     }
 
-    /// Begins a window: clears the record, and returns the current time.
+    /// Starts a measurement window by resetting the recorded results. Returns the start time.
     #[must_use]
     pub fn begin(&self) -> Instant {
         self.shared.results().record = Record::default();
         Instant::now()
     }
 
-    /// Ends the window that began at this time.
+    /// Finishes the measurement window that started at `began`, and returns its results.
     #[must_use]
     pub fn end(&self, began: Instant) -> Window {
         let elapsed = began.elapsed();
@@ -230,34 +235,34 @@ impl Load {
         Window { elapsed, record, waiting: self.shared.schedule.as_ref().map_or(0, Schedule::waiting) }
     }
 
-    /// Looks at the record since [`Load::begin`].
+    /// Calls `at` with the results recorded since [`Load::begin`], without resetting them.
     pub fn look<R>(&self, at: impl FnOnce(&Record) -> R) -> R {
         at(&self.shared.results().record)
     }
 
-    /// The number of failures by name since the start, including those before, between and after the windows.
+    /// Returns the failure counts by name since the load started, including failures outside any measurement window.
     #[must_use]
     pub fn failures(&self) -> BTreeMap<String, u64> {
         self.shared.results().failures.clone()
     }
 
-    /// Waits until the plan's number of operations have ended.
+    /// Waits until the number of operations given by the plan's `count` have finished.
     pub async fn until_counted(&mut self) {
         while self.callers.join_next().await.is_some() {}
     }
 
-    /// Stops the load: begins no more operations, and waits for those outstanding.
+    /// Stops the load gracefully: starts no new operations, and waits for those in flight.
     pub async fn stop(mut self) {
         self.until_stopped().await;
     }
 
-    /// Number of keys that may have been written so far. Their numbers start at 0; see [`Keys::key`].
+    /// Returns the number of keys that may have been written so far. Keys are numbered from 0: see [`Keys::key`].
     #[must_use]
     pub fn keys_used(&self) -> u64 {
         self.shared.chooser.used()
     }
 
-    /// The same as [`Load::stop`], but keeps the load, so that its results can still be read.
+    /// Stops the load like [`Load::stop`], but without consuming it, so that its results can still be read.
     pub async fn until_stopped(&mut self) {
         self.shared.stopped.store(true, Ordering::Relaxed);
         if let Some(schedule) = &self.shared.schedule {
@@ -288,13 +293,13 @@ impl Shared {
                 *self.results().failures.entry(name.clone()).or_default() += 1;
             }
             self.results().record.add(kind, began.elapsed(), result);
-            // A target that answers at once would otherwise never yield the thread.
+            // Without this, a worker whose target responds immediately would never yield to other tasks.
             tokio::task::coop::consume_budget().await;
         }
     }
 
-    /// Waits until an operation may begin, and returns the time from which its latency counts; `None` if there are no
-    /// more operations.
+    /// Waits until the next operation may start, and returns the time from which its latency is measured. Returns
+    /// `None` if there are no more operations.
     async fn next(&self) -> Option<Instant> {
         let due = match &self.schedule {
             None => Instant::now(),
@@ -304,7 +309,7 @@ impl Shared {
             return None;
         }
         if self.plan.count.is_some_and(|count| self.begun.fetch_add(1, Ordering::Relaxed) >= count) {
-            // Wakes the other callers, which would wait for an operation that never comes.
+            // Wake the other workers, which would otherwise wait for an operation that is never scheduled.
             self.schedule.iter().for_each(Schedule::close);
             return None;
         }
@@ -312,10 +317,11 @@ impl Shared {
     }
 }
 
-/// Writes every key of a plan once, with the plan's number of operations outstanding.
+/// Writes every key in the plan once, with up to `plan.out` puts in flight.
 ///
 /// # Errors
-/// The name of the first failure. Later keys may not have been written.
+/// Fails if the plan's keys are invalid, or returns the name of the first failure. In that case, later keys may not
+/// have been written.
 pub async fn fill<T: Target>(targets: &[T], plan: &Plan) -> Result<(), String> {
     plan.keys.check()?;
     let next = Arc::new(AtomicU64::new(0));
@@ -385,7 +391,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_time_before_an_operation_begins_counts_as_latency() {
-        /// Answers each put after 2 ms, and blocks the thread meanwhile.
+        /// A target that blocks the thread for 2 ms on each put.
         #[derive(Clone)]
         struct Slow;
         impl Target for Slow {
@@ -397,8 +403,7 @@ mod tests {
                 Ok(true)
             }
         }
-        // One is due every millisecond and one is answered every two: the last of a hundred has waited for at least 100
-        // ms.
+        // An operation is due every 1 ms but takes 2 ms, so the last of 100 operations waits for at least 100 ms.
         let plan =
             Plan { pace: Pace::Open { per_second: 1_000.0 }, out: 1, put_percent: 100, count: Some(100), ..plan() };
         let mut load = Load::start(vec![Slow], plan.clone()).unwrap();

@@ -1,10 +1,10 @@
-//! The results of a load: latencies of successful operations, and the number of failures by name.
+//! Load results: the latencies of successful operations, and failure counts by name.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use hdrhistogram::Histogram;
 
-/// The kinds of operation.
+/// The type of a load operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A write of one key.
@@ -13,27 +13,28 @@ pub enum Kind {
     Get,
 }
 
-/// The operations that have ended.
+/// The recorded results of finished operations.
 #[derive(Debug, Default)]
 pub struct Record {
-    /// Puts that succeeded.
+    /// Statistics for successful puts.
     pub puts: Side,
-    /// Gets that succeeded.
+    /// Statistics for successful gets.
     pub gets: Side,
-    /// Number of failures by name.
+    /// Number of failed operations, by failure name.
     pub errors: BTreeMap<String, u64>,
 }
 
-/// The successful operations of one kind.
+/// Statistics for the successful operations of one type, either puts or gets.
 #[derive(Debug)]
 pub struct Side {
-    /// The latencies in microseconds, with three significant digits.
+    /// Histogram of latencies in microseconds, with three significant digits.
     pub latency: Histogram<u64>,
-    /// Number of gets that found their key; for puts, the number of puts.
+    /// Number of gets that found their key. For puts, this is the total number of successful puts.
     pub found: u64,
 }
 
-/// Longest latency that is recorded exactly, one minute. Longer ones are recorded as this.
+/// Maximum latency that the histogram can record, in microseconds (one minute). Higher latencies are clamped to this
+/// value.
 pub const LATENCY_MICROS_MAX: u64 = 60_000_000;
 
 impl Default for Side {
@@ -44,7 +45,8 @@ impl Default for Side {
 }
 
 impl Record {
-    /// Adds an operation that has ended. `result` says whether it found its key, or has the name of its failure.
+    /// Records a finished operation. `result` is either whether the operation found its key, or the name of its
+    /// failure.
     pub fn add(&mut self, kind: Kind, latency: Duration, result: Result<bool, String>) {
         let side = match kind {
             Kind::Put => &mut self.puts,
@@ -59,13 +61,13 @@ impl Record {
         }
     }
 
-    /// Number of successful operations.
+    /// Returns the number of successful operations.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.puts.latency.len() + self.gets.latency.len()
     }
 
-    /// Number of failed operations.
+    /// Returns the number of failed operations.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.errors.values().sum()

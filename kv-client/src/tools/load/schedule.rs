@@ -1,7 +1,7 @@
-//! The schedule of an open loop: operations are due at an even rate, whether or not earlier ones have been answered.
+//! Scheduling for open-loop load: operations become due at a constant rate, whether or not earlier ones have completed.
 //!
-//! A thread releases them, in at most ten thousand steps a second. The runtime's own timer has a resolution of a
-//! millisecond, which would add to every latency.
+//! A dedicated thread releases the operations, waking at most 10,000 times per second. The runtime's own timer isn't
+//! used because its 1 ms resolution would inflate every latency.
 
 use std::{
     sync::{
@@ -14,11 +14,12 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-/// The thread sleeps until the next operation is due, but within these times. After the longer one it sees a close.
+/// Minimum time, in seconds, that the scheduler thread sleeps while waiting for the next operation to become due.
+/// `SLEEP_SECS_MAX` is the maximum, which bounds how long the thread takes to notice that the schedule was closed.
 const SLEEP_SECS_MIN: f64 = 0.000_1;
 const SLEEP_SECS_MAX: f64 = 0.1;
 
-/// Releases operations at an even rate. Dropping it ends its thread.
+/// Releases operations at a constant rate. Dropping the schedule stops its thread.
 #[derive(Debug)]
 pub(super) struct Schedule {
     due: Arc<Semaphore>,
@@ -28,10 +29,10 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Starts the schedule now.
+    /// Starts a schedule that releases `per_second` operations per second, beginning now.
     ///
     /// # Errors
-    /// If the system can't start a thread.
+    /// Fails if the scheduler thread can't be spawned.
     pub(super) fn start(per_second: f64) -> std::io::Result<Self> {
         let due = Arc::new(Semaphore::new(0));
         let began = Instant::now();
@@ -40,8 +41,8 @@ impl Schedule {
             let mut released = 0_u64;
             while !given.is_closed() {
                 let reached = (began.elapsed().as_secs_f64() * per_second) as u64;
-                // A backlog of many years would overflow the semaphore. Up to that limit the backlog is kept, and
-                // counts as latency.
+                // Cap the backlog, since many years' worth would overflow the semaphore. Below the cap, the backlog is
+                // kept and counts as latency.
                 let capacity = (Semaphore::MAX_PERMITS - given.available_permits()) as u64;
                 let step = (reached - released).min(capacity);
                 given.add_permits(step as usize);
@@ -54,19 +55,20 @@ impl Schedule {
         Ok(Self { due, began, per_second, taken: AtomicU64::new(0) })
     }
 
-    /// Waits for the next operation, and returns the time at which it was due; `None` once the schedule is closed.
+    /// Waits until the next operation is due, and returns its scheduled time. Returns `None` once the schedule is
+    /// closed.
     pub(super) async fn next(&self) -> Option<Instant> {
         self.due.acquire().await.ok()?.forget();
         let number = self.taken.fetch_add(1, Ordering::Relaxed) + 1;
         Some(self.began + Duration::from_secs_f64(number as f64 / self.per_second))
     }
 
-    /// Number of operations that are due but have not begun.
+    /// Returns the number of operations that are due but have not started.
     pub(super) fn waiting(&self) -> u64 {
         self.due.available_permits() as u64
     }
 
-    /// Closes the schedule: no more operations begin.
+    /// Closes the schedule, so that no more operations start.
     pub(super) fn close(&self) {
         self.due.close();
     }

@@ -1,15 +1,16 @@
-//! The values of a load: random bytes that differ between keys, so that a store can't compress them.
+//! Values for the load generator: random bytes that differ between keys, so that the store can't compress them.
 //!
-//! One random value for all keys would not do, since a store compresses neighbouring entries together.
+//! A single random value for all keys wouldn't be enough, because stores compress adjacent entries together.
 
 use bytes::Bytes;
 
-/// A value begins at one of 2^18 places. The values that a store compresses together then hardly overlap.
+/// Number of bits in a value's start offset within the random buffer. With 2^18 possible offsets, the values that a
+/// store compresses together rarely overlap.
 const PLACE_BITS: u32 = 18;
-/// 2^64 divided by the golden ratio. Its multiples spread consecutive numbers evenly.
+/// 2^64 divided by the golden ratio. Multiplying by it spreads consecutive numbers evenly (Fibonacci hashing).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Each value is a part of one random buffer, so a put costs the load neither a copy nor random numbers.
+/// Generates values as slices of one shared random buffer, so that a put needs neither a copy nor new random numbers.
 #[derive(Clone, Debug)]
 pub(super) struct Values {
     buffer: Bytes,
@@ -23,7 +24,7 @@ impl Values {
         Self { buffer: buffer.into(), value_bytes }
     }
 
-    /// The value of the key with this number.
+    /// Returns the value for the key with the given number.
     pub(super) fn of_key(&self, number: u64) -> Bytes {
         let start = (number.wrapping_mul(SPREAD) >> (u64::BITS - PLACE_BITS)) as usize;
         self.buffer.slice(start..start + self.value_bytes)
