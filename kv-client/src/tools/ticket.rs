@@ -20,7 +20,7 @@ pub const TICKETS: &str = "tickets/";
 /// Maximum size of a ticket's permissions, encoded as JSON. A WebSocket server holds the permissions of every open
 /// socket.
 pub const RIGHTS_BYTES_MAX: usize = 8 * 1024;
-/// The allowed length of a ticket in bytes. The minimum is the length of 256 bits in base64.
+/// The allowed length of a ticket in bytes. The minimum, 43, is the length of 256 bits in base64.
 const TICKET_BYTES: RangeInclusive<usize> = 43..=128;
 const USER_BYTES: RangeInclusive<usize> = 1..=128;
 
