@@ -30,8 +30,8 @@ use crate::{
 /// Extra time in microseconds that opening a snapshot may take compared with a get. The coordinator tries to take a
 /// consistent cut for about a second before it responds.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
-/// How long to retry opening a snapshot that was rejected for lack of capacity, in microseconds. Retrying helps because
-/// the rejection itself starts freeing capacity.
+/// How long to retry opening a snapshot that was rejected because no capacity was free, in microseconds. Retrying helps
+/// because the rejection itself starts freeing capacity.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// Timeout for notifying the coordinator that a snapshot may be evicted. This bounds how long the notification can
 /// delay a scan page.

@@ -1,9 +1,9 @@
 //! Flow control for watch polls sent to other nodes.
 //!
-//! Thousands of watches may list their keys or lose their replica at the same time. Their polls would time out in the
-//! queues of both nodes, and each retry would add to the load. Only a limited window of polls is therefore in flight to
-//! each replica. The rest wait here in FIFO order, without a task, and their deadlines don't start until they are sent.
-//! Their number is bounded by the limit on followed shards.
+//! Thousands of watches may list their keys or lose their replica at the same time. The resulting polls would time out
+//! in the queues of both nodes, and each retry would add to the load. Only a limited window of polls is therefore in
+//! flight to each replica. The rest wait here in FIFO order, without a task, and a poll's deadline doesn't start until
+//! it is sent. The limit on followed shards bounds the number of waiting polls.
 //!
 //! Invariant: a poll releases its slot in the window whether or not its watch is being read, and after
 //! [`SLOT_HOLD_MAX`] at the latest. An unresponsive replica never delays polls for another replica.
