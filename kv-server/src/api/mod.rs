@@ -1,5 +1,5 @@
-//! The interfaces that a node offers: [`grpc`] and [`http`]. Both hand the calls of clients that have no shard map to the
-//! [`gateway`], which finds the right node for them. HTTP shares [`json`] with the socket server.
+//! A node's client APIs: [`grpc`] and [`http`]. Both pass requests from clients without a shard map to the [`gateway`],
+//! which routes them to the right node. HTTP shares [`json`] with the socket server.
 
 pub(crate) mod gateway;
 pub(crate) mod grpc;

@@ -1,15 +1,17 @@
-//! Keeps web pages away from the data, unless their origin is configured.
+//! Blocks web pages from accessing data unless their origin is configured (CSRF and DNS rebinding protection, and
+//! CORS).
 //!
-//! A browser lets every page send requests to this port, also on localhost, and adds the user's certificate. A page can
-//! also point its own name at this node's address. So a request for data is served only if all of this holds:
+//! A browser lets any page send requests to this port, even on localhost, and attaches the user's certificate. A page
+//! can also point its own host name at this node's address. A data request is therefore served only if all of the
+//! following hold:
 //!
 //! * `Host` is an IP address, `localhost` or a configured name.
-//! * `Origin` is absent, the port's own, or configured.
-//! * With `Sec-Fetch-Site: cross-site`, `Origin` is configured. Links, images and scripts send no `Origin`.
+//! * `Origin` is absent, the port's own origin, or a configured origin.
+//! * If `Sec-Fetch-Site` is `cross-site`, `Origin` is a configured origin. Links, images and scripts send no `Origin`.
 //!
-//! Pages of configured origins may send `traceparent` and `tracestate`.
+//! Pages from configured origins may send `traceparent` and `tracestate`.
 //!
-//! Invariant: only a configured origin gets CORS headers, and no browser runs or keeps an answer under `/v1/`.
+//! Invariant: only configured origins get CORS headers, and browsers never execute or cache a response under `/v1/`.
 
 use std::sync::Arc;
 
@@ -29,7 +31,7 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Headers of every answer under `/v1/`.
+/// Security headers added to every response under `/v1/`.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
     ("content-security-policy", "sandbox"),
@@ -37,12 +39,13 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
     ("vary", "origin"),
 ];
-/// Further headers for a configured origin. Its credentials are the user's certificate.
+/// CORS headers added to responses for a configured origin. Credentials are allowed so that the browser can send the
+/// user's certificate.
 const CORS_HEADERS: [(&str, &str); 2] = [
     ("access-control-allow-credentials", "true"),
     ("access-control-expose-headers", "etag, retry-after, kv-age-ms, kv-ttl-ms"),
 ];
-/// The answer to a preflight of a configured origin.
+/// Headers of the response to a CORS preflight request from a configured origin.
 const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, HEAD, PUT, POST, PATCH, DELETE"),
     (
@@ -52,14 +55,15 @@ const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-max-age", "600"),
 ];
 
-/// The state of [`enforce_origin_policy`].
+/// State of the [`enforce_origin_policy`] middleware.
 pub(super) struct OriginPolicy {
-    /// The names and origins for which the port serves data; `None` if it serves none.
+    /// The host names and origins that the port serves data to, or `None` if it serves no data.
     pub(super) sites: Option<Sites>,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// Applies the rules to a request for keys, or for the events of the page. It runs before `access`, because a preflight has no credentials.
+/// Middleware that checks the host and origin of requests for data or for web UI events, and adds security and CORS
+/// headers. It runs before the `access` guard, because a preflight request carries no credentials.
 pub(super) async fn enforce_origin_policy(
     State(rules): State<Arc<OriginPolicy>>,
     request: Request,
@@ -72,7 +76,7 @@ pub(super) async fn enforce_origin_policy(
     let judged = match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
         Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
         None if is_for_page => Err(Error::denied("this node serves no page; start it with --ui")),
-        // With 404 a script would take every key for absent.
+        // Don't return 404, which a script would take to mean that every key is absent.
         None => Err(Error::denied("this node serves no data over HTTP; start it with --http-data")),
     };
     let is_preflight =
@@ -90,10 +94,10 @@ pub(super) async fn enforce_origin_policy(
     response
 }
 
-/// Returns the request's origin if that is configured.
+/// Checks a request's host and origin. Returns the origin if it is a configured one, and so needs CORS headers.
 fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
     let headers = request.headers();
-    // A target with a host counts before the header, as in HTTP/2 and in requests to proxies.
+    // A host in the request target takes precedence over the `Host` header, as in HTTP/2 and in proxy requests.
     let host = request.uri().authority().map(|host| host.as_str()).or_else(|| header_text(headers, "host"));
     let host = host.ok_or_else(|| Error::denied("the request has no header Host; send one"))?;
     if !sites.has_host(host) {
@@ -127,7 +131,8 @@ fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>,
     Ok(None)
 }
 
-/// The value of a header. If it is no text or comes twice, the value is empty, which no rule accepts.
+/// Returns a header's value as text. A non-text or repeated header yields an empty string, which no origin check
+/// accepts.
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     Some(values.next()?.to_str().ok().filter(|_| values.next().is_none()).unwrap_or_default())

@@ -1,4 +1,4 @@
-//! A request for data as its handler gets it.
+//! An HTTP data request in the form that handlers receive.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use kv_proto::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
 use super::query::Query;
 use crate::{access::Caller, api::gateway::Gateway};
 
-/// An admitted request, without its body.
+/// An admitted HTTP data request, without its body.
 pub(super) struct Call<'a> {
     pub(super) gateway: &'a Gateway,
     pub(super) caller: Caller,
@@ -18,7 +18,7 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// The time that the cluster has for one operation.
+    /// Returns the timeout for each cluster operation, from the `timeout` query parameter or the default.
     pub(super) fn timeout(&self) -> Result<Duration, Error> {
         Ok(self.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
     }

@@ -1,45 +1,45 @@
-//! Revisions as entity tags, and the headers `If-Match` and `If-None-Match`.
+//! Conditional requests: revisions as ETags, and the `If-Match` and `If-None-Match` headers.
 //!
-//! The tag of revision 17 is `"17"`. An absent key matches `"0"`, as it has revision 0 in gRPC. A proxy that compresses an answer
-//! makes its tag weak: `W/"17"`. That still names exactly one revision, so it counts in both headers, which RFC 9110 allows only
-//! for the second.
+//! The ETag of revision 17 is `"17"`. An absent key matches `"0"`, just as it has revision 0 in gRPC. A proxy that
+//! compresses a response makes its ETag weak: `W/"17"`. That still identifies exactly one revision, so both headers
+//! accept it, although RFC 9110 allows this only for `If-None-Match`.
 //!
-//! `If-Match` takes `*` or one quoted tag. Nothing has a date, so `If-Modified-Since` and `If-Unmodified-Since` are
-//! ignored, as RFC 9110 demands.
+//! `If-Match` takes `*` or one quoted ETag. Nothing has a modification date, so `If-Modified-Since` and
+//! `If-Unmodified-Since` are ignored, as RFC 9110 requires.
 //!
-//! Topics, listings and watches accept only these conditions, and answer 400 to any other:
+//! Topics, listings and watches accept only the following conditions, and return 400 for any other:
 //!
 //! - `If-None-Match: *` on the PUT of a topic;
 //! - `If-Match: *` on all other requests;
-//! - `If-None-Match` with tags, which always holds.
+//! - `If-None-Match` with ETags, which is always true.
 //!
-//! Invariant: a condition that the store can't check is refused, so a write never runs without its condition.
+//! Invariant: a condition that the store can't check is rejected, so a write never runs without its condition.
 
 use axum::http::{HeaderMap, HeaderName, header};
 use kv_core::error::Error;
 
-/// The header with the tag of a revision.
+/// Returns the `ETag` header for a revision.
 pub(super) fn etag(revision: u64) -> [(HeaderName, String); 1] {
     [(header::ETAG, format!("\"{revision}\""))]
 }
 
-/// The condition of a request.
+/// The precondition of an HTTP request, from its `If-Match` or `If-None-Match` header.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Condition {
-    /// It has none.
+    /// The request is unconditional.
     Always,
-    /// `If-Match`: the key is at this revision.
+    /// `If-Match` with an ETag: the key must be at this revision.
     At(u64),
-    /// `If-Match: *`: the key exists.
+    /// `If-Match: *`: the key must exist.
     Present,
-    /// `If-None-Match: *`: the key is absent.
+    /// `If-None-Match: *`: the key must not exist.
     Absent,
-    /// `If-None-Match` with tags: the key is at none of these revisions.
+    /// `If-None-Match` with ETags: the key must not be at any of these revisions.
     NotAt(Vec<u64>),
 }
 
 impl Condition {
-    /// Reads the headers.
+    /// Parses the `If-Match` and `If-None-Match` headers.
     pub(super) fn of(headers: &HeaderMap) -> Result<Self, Error> {
         let items = |name| {
             let lines = headers.get_all(name).into_iter().map(|line| line.to_str().unwrap_or_default());
@@ -62,7 +62,7 @@ impl Condition {
         }
     }
 
-    /// Whether it holds for a key at this revision.
+    /// Returns whether a key at `revision` satisfies the condition. Revision 0 means that the key is absent.
     pub(super) fn holds(&self, revision: u64) -> bool {
         match self {
             Self::Always => true,
@@ -73,7 +73,8 @@ impl Condition {
         }
     }
 
-    /// The revision at which a write needs its key, if any. PUT and PATCH check `Present` by themselves.
+    /// Returns the revision that the key must have for a write to succeed, or `None` if the write is unconditional.
+    /// Rejects `Present`, which the PUT and PATCH handlers check themselves.
     pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
         match self {
             Self::Always => Ok(None),
@@ -89,17 +90,17 @@ impl Condition {
     }
 }
 
-/// Checks the condition of a request for something that has no ETag, such as a topic or a listing.
+/// Checks the precondition of a request for a resource that has no ETag, such as a topic or a listing.
 ///
-/// `needs_absence` says that the request creates its target, and fails if that exists. All other requests need a target
-/// that exists. So `*` asks for nothing new in one of the two headers, and passes there.
+/// If `needs_absence` is set, the request creates its target and fails if it exists, so `If-None-Match: *` is redundant
+/// and accepted. All other requests need an existing target, so `If-Match: *` is accepted instead.
 pub(super) fn check_untagged(headers: &HeaderMap, needs_absence: bool) -> Result<(), Error> {
     let is_any = |name| headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii() == b"*");
     if !is_any(header::IF_MATCH).all(|is_any| is_any && !needs_absence) {
         return Err(Error::invalid("only a single key has an ETag, so If-Match can't be checked here; leave it out"));
     }
 
-    // No tag matches a target that has none, so If-None-Match with tags always holds.
+    // No ETag matches a resource that has none, so If-None-Match with ETags is always true.
     if is_any(header::IF_NONE_MATCH).any(|is_any| is_any && !needs_absence) {
         return Err(Error::invalid("If-None-Match: * is for a single key or a new topic; leave it out"));
     }

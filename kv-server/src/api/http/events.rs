@@ -1,17 +1,18 @@
 //! Serves a watch as server-sent events.
 //!
-//! `Last-Event-ID` overrides `after`, and both override `initial`. A token has about 25 characters for each shard, and
-//! up to four keys during a listing. A node that stops ends its watches with `NO_QUORUM`.
+//! `Last-Event-ID` overrides `after`, and both override `initial`. A watch token takes about 25 characters per shard,
+//! plus up to four keys during a listing. When a node shuts down, its watches fail with `NO_QUORUM`.
 //!
-//! `EventSource` gives up at any status but 200. So a request with exactly `Accept: text/event-stream` gets 200 and a
-//! `failed` event in place of 429, 500, 503 and 504.
+//! `EventSource` gives up on any status other than 200. A request with exactly `Accept: text/event-stream` therefore
+//! gets 200 and a `failed` event instead of 429, 500, 503 or 504.
 //!
-//! Invariant: the `id` of an event is the token for all events up to and including it. So a client that comes back with
-//! `Last-Event-ID` gets each change once, wherever its connection broke. A token that proxies would refuse as a header is
-//! replaced by [`RELIST`], behind which a watch says that its history is lost.
+//! Invariant: an event's `id` is the watch token covering all events up to and including that one. A client that
+//! reconnects with `Last-Event-ID` therefore receives each change exactly once, wherever its connection broke. A token
+//! too long for proxies to accept as a header is replaced by [`RELIST`], and a watch that resumes from that id reports
+//! that its history is lost.
 //!
-//! The next piece is made when the connection has room for it, so a client that does not read holds little memory. A long
-//! text takes several pieces, because JSON can make six bytes of each of its own.
+//! The next chunk is produced only when the connection can accept it, so a client that doesn't read holds little
+//! memory. A large text value is split across several chunks, because JSON escaping can expand each byte to six.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
@@ -42,20 +43,21 @@ use super::{
 };
 use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop::stopping};
 
-/// A piece of the stream ends with the event that reaches so many bytes.
+/// Target size in bytes of a chunk of the event stream. A chunk ends with the event that reaches this size.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Longest id, unless the caller wants all in full. nginx refuses a header line of 8 KiB.
+/// Maximum length of an event id, unless the client requests `ids=full`. nginx rejects header lines of 8 KiB.
 const ID_CHARS_MAX: usize = 8_000;
-/// The id in place of a longer one. No token is so short.
+/// The event id sent instead of a watch token that is too long. No real token is this short.
 const RELIST: &str = "relist";
-/// Headers of a stream. The second keeps nginx from holding events back.
+/// Response headers of an event stream. `x-accel-buffering` stops nginx from buffering the events.
 pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
 
-/// The responses of a watch that has started.
+/// The response stream of a watch that has started.
 pub(super) struct WatchFeed(BoxStream<'static, Result<v1::WatchResponse, Error>>);
 
 impl WatchFeed {
-    /// Starts a watch, and returns it with its first response. Every change from then on will come.
+    /// Starts a watch, waiting up to `wait`, and returns it with its first response. The watch delivers every change
+    /// after that response.
     pub(super) async fn start(
         call: &Call<'_>,
         request: v1::WatchRequest,
@@ -67,13 +69,13 @@ impl WatchFeed {
         Ok((feed, started))
     }
 
-    /// The next response. A watch ends only with an error.
+    /// Returns the watch's next response. A watch never finishes except with an error.
     pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, Error> {
         self.0.next().await.unwrap_or_else(|| Err(stopping()))
     }
 }
 
-/// Answers a GET of `/v1/watch`. An error before the start of the watch has a status of its own.
+/// Handles `GET /v1/watch`. An error before the watch starts is returned as an HTTP status instead of an event.
 pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
     query.allow("a watch", &["prefix", "from", "to", "key", "after", "initial", "keys_only", "ids"])?;
@@ -85,7 +87,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         Some(_) => return Err(Problem::invalid("a watch takes `key` or a range; leave one out")),
     };
 
-    // A browser comes back to the same address, so the header is newer than the parameter.
+    // A browser reconnects to the same URL, so the header is more recent than the query parameter.
     let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
     let after = last_id.map(|id| Bytes::copy_from_slice(id.as_bytes())).or_else(|| query.bytes("after"));
     let is_lost = after.as_ref().is_some_and(|id| id == RELIST);
@@ -139,7 +141,8 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     Ok((HEADERS, body).into_response())
 }
 
-/// The refusal of a stream's start, which is either in `Last-Event-ID` or in a parameter.
+/// Builds the error for an invalid stream start position, which came from either the `Last-Event-ID` header or the
+/// query parameter `parameter`.
 pub(super) fn invalid_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
     if is_in_header {
         return Problem::invalid(format!("the header Last-Event-ID is wrong: {cause}"));
@@ -147,37 +150,39 @@ pub(super) fn invalid_start(is_in_header: bool, parameter: &str, cause: &str) ->
     Problem::invalid(format!("the parameter `{parameter}` is wrong: {cause}"))
 }
 
-/// Turns responses into text.
+/// Encodes watch responses as chunks of server-sent events.
 struct EventWriter {
     shared: Arc<Shared>,
     caller: Caller,
     keys_only: bool,
     id_chars_max: usize,
-    /// Bytes of ids that are written and not yet counted for the user. The watch itself counts the token of each response.
+    /// Bytes of event ids that were written but not yet charged to the user. The watch itself charges for the token of
+    /// each response.
     id_bytes: usize,
-    /// The token of the last response.
+    /// The watch token of the most recent response.
     token: Bytes,
-    /// Its events that are not written yet.
+    /// The events of the current response that haven't been written yet.
     events: VecDeque<v1::Event>,
-    /// The token of the response before, moved behind the events that are written; `None` if no event needs it.
+    /// The previous response's watch token, advanced past the events written so far. `None` if the current response has
+    /// at most one event, and so needs no intermediate ids.
     written_token: Option<WatchToken>,
-    /// The rest of a long value that is being written, and the end of its event.
+    /// The unwritten remainder of a large value, and the text that completes its event.
     rest: Option<(Bytes, String)>,
 }
 
 impl EventWriter {
-    /// The first piece. `is_lost` says that the caller has come back with [`RELIST`].
+    /// Returns the stream's first chunk. `is_lost` means that the client reconnected with the id [`RELIST`].
     fn first_chunk(&self, is_lost: bool) -> String {
         let id = self.id(&self.token);
         if !is_lost {
             return format_event("started", &id, "{}\n");
         }
         self.shared.clients.watches.histories_lost.inc();
-        // A caller that gets only the first event must hear of the loss at its next resume.
+        // A client that receives only the first event must still learn of the lost history when it next resumes.
         format_event("started", RELIST, "{}\n") + &format_event("history_lost", &id, "{}\n")
     }
 
-    /// The next piece.
+    /// Returns the next chunk of the event stream, waiting for a response from `feed` if nothing is buffered.
     async fn next(&mut self, feed: &mut WatchFeed) -> Result<String, Error> {
         if self.id_bytes > 0 {
             charge(&self.shared, &self.caller, std::mem::take(&mut self.id_bytes)).await;
@@ -198,7 +203,7 @@ impl EventWriter {
         if fits { URL_SAFE_NO_PAD.encode(token) } else { RELIST.to_owned() }
     }
 
-    /// Takes the next response, and returns its first piece.
+    /// Starts encoding a watch response, and returns its first chunk.
     fn begin_response(&mut self, response: v1::WatchResponse) -> Result<String, Error> {
         let news = response.news();
         let before = std::mem::replace(&mut self.token, response.token);
@@ -215,7 +220,7 @@ impl EventWriter {
         Ok(format_event(name, &self.id(&self.token), "{}\n"))
     }
 
-    /// Writes the next events.
+    /// Encodes the next buffered events into one chunk.
     fn write_chunk(&mut self) -> Result<String, Error> {
         let mut piece = String::new();
         while piece.len() < CHUNK_BYTES
@@ -260,7 +265,7 @@ impl EventWriter {
     }
 }
 
-/// One event. `data` is a line with its end.
+/// Formats one server-sent event. `data` must be a single line that ends with a newline.
 pub(super) fn format_event(name: &str, id: &str, data: &str) -> String {
     format!("event: {name}\ndata: {data}id: {id}\n\n")
 }

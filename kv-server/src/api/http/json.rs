@@ -1,4 +1,5 @@
-//! Entries as JSON. A key or a value that is no UTF-8 stands in base64, under its name with `64` behind it.
+//! JSON encoding of entries. A key or value that isn't valid UTF-8 is base64-encoded, and its field name gets the
+//! suffix `64`.
 
 use axum::{
     http::header,
@@ -8,10 +9,10 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
-/// An entry of a listing, or the subject of an event.
+/// A key-value entry to serialize as JSON, in a listing or a watch event.
 pub(super) struct Entry<'a> {
     pub(super) key: &'a [u8],
-    /// `None` if the key is gone, or only keys were asked for.
+    /// The key's value. `None` if the key was deleted or expired, or if only keys were requested.
     pub(super) value: Option<&'a [u8]>,
     pub(super) revision: u64,
     pub(super) ttl_ms: Option<u64>,
@@ -35,12 +36,13 @@ impl Serialize for Entry<'_> {
     }
 }
 
-/// One line of JSON, with its end.
+/// Serializes a value as one line of JSON, including the trailing newline.
 pub(super) fn line(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("all names are strings, and a string takes all that is written") + "\n"
 }
 
-/// The line of an entry with an empty value, cut where the text of the value belongs.
+/// Serializes an entry with an empty value, and splits the JSON where the value's text belongs, so that a large value
+/// can be streamed between the two halves.
 pub(super) fn split_at_value(entry: Entry<'_>) -> (String, String) {
     const NAME: &str = "\"value\":\"";
     let mut before = line(&Entry { value: Some(&[]), ..entry });
@@ -48,7 +50,8 @@ pub(super) fn split_at_value(entry: Entry<'_>) -> (String, String) {
     (before, behind)
 }
 
-/// Takes the whole characters among the first bytes of a text, and escapes them. A control character grows sixfold by that.
+/// Removes up to `bytes_max` bytes of whole characters from the front of `text`, and returns them JSON-escaped.
+/// Escaping expands a control character sixfold.
 pub(super) fn take_escaped(text: &mut Bytes, bytes_max: usize) -> String {
     let first = text[..text.len().min(bytes_max)].utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let quoted = line(&first);
@@ -57,7 +60,7 @@ pub(super) fn take_escaped(text: &mut Bytes, bytes_max: usize) -> String {
     quoted[1..quoted.len() - 2].to_owned()
 }
 
-/// A response with status 200.
+/// Builds a 200 response with `value` as its JSON body.
 pub(super) fn response(value: &impl Serialize) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], line(value)).into_response()
 }

@@ -1,7 +1,7 @@
-//! Parses the JSON of a transaction, more strictly than `serde_json` does by itself.
+//! Parses the JSON body of a transaction, more strictly than `serde_json` does by default.
 //!
-//! * A field that comes twice is refused. Otherwise a second `require` would replace the first in silence.
-//! * The number of values is bounded. A body of tiny objects would take almost a hundred times its length in memory.
+//! * Duplicate fields are rejected. Otherwise a second `require` would silently replace the first.
+//! * The number of values is limited. A body of tiny objects would take almost a hundred times its size in memory.
 
 use std::{cell::Cell, fmt};
 
@@ -11,10 +11,11 @@ use serde_json::{Map, Value};
 
 use super::query::quoted;
 
-/// Most values of a body, nested ones included. That is over twice as many as the largest transaction has.
+/// Maximum number of JSON values in a request body, including nested ones. This is more than twice as many as the
+/// largest transaction needs.
 const VALUES_MAX: usize = 4_096;
 
-/// The fields of a body.
+/// Parses a request body as a JSON object, and returns its fields.
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
     let mut parser = serde_json::Deserializer::from_slice(body);
     let parsed = StrictVisitor { values: &Cell::new(0) }.deserialize(&mut parser);
@@ -28,7 +29,7 @@ pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
 
 #[derive(Clone, Copy)]
 struct StrictVisitor<'a> {
-    /// The values that were read so far.
+    /// Number of JSON values parsed so far.
     values: &'a Cell<usize>,
 }
 

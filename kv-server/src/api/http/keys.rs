@@ -1,7 +1,7 @@
-//! Reads, writes and deletes one key, adds to it, changes its deadline, and waits for its next change.
+//! HTTP handlers for a single key: get, put, delete, increment, change the TTL, and wait for the next change.
 //!
-//! Writes are sync whatever the cluster's default is, because only then does the answer have a revision. They have no
-//! session, so the node repeats none whose outcome is unknown.
+//! Writes are always synchronous, regardless of the cluster's default durability, because only then does the response
+//! have a revision. They have no session, so the node never retries a write whose outcome is unknown.
 
 use std::time::Duration;
 
@@ -27,10 +27,10 @@ use super::{
     query::ttl_millis,
 };
 
-/// Longest `wait`. A longer one is refused.
+/// Maximum value of the `wait` query parameter. Longer waits are rejected.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// Answers a GET or a HEAD.
+/// Handles a GET or HEAD request for a key.
 pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
     call.query.allow("a read of a key", &["key", "consistency", "wait", "with_ttl", "timeout"])?;
     let condition = Condition::of(&call.head.headers)?;
@@ -76,7 +76,8 @@ async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetRespon
     }
 }
 
-/// A plain read does not use this operation: its answer has no age, and release 0.1.0 refuses it.
+/// Reads a key together with its remaining TTL. Plain reads don't use this operation, because its response doesn't
+/// include the data's age, and release 0.1.0 rejects it.
 async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
     match call.gateway.call(&call.caller, call.timeout()?, Operation::GetTtl(request)).await? {
         Answered::GetTtl(response) => Ok(response),
@@ -84,9 +85,10 @@ async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::G
     }
 }
 
-/// Returns the first state of the key for which the condition holds, or its state at the end of the wait.
+/// Waits until the key satisfies `condition`, and returns its first such state, or its current state once `end` is
+/// reached.
 ///
-/// The watch starts before the read, so each change is in one of them.
+/// The watch starts before the read, so every change is seen by one of the two.
 async fn read_when_condition_holds(
     call: &Call<'_>,
     request: &v1::GetRequest,
@@ -100,11 +102,12 @@ async fn read_when_condition_holds(
     let holds = |entry: &Option<v1::Entry>| condition.holds(entry.as_ref().map_or(0, |entry| entry.revision));
     let mut last = read(call, request).await?;
     while !holds(&last.entry) {
-        // A silent watch does not prove that the key is unchanged: this node may be cut off.
+        // Read again, since a watch without events doesn't prove that the key is unchanged: this node may be
+        // partitioned.
         let Ok(news) = timeout_at(end, feed.next()).await else { return read(call, request).await };
         let news = news?;
 
-        // The history was lost, and a deleted key has no event then.
+        // The watch lost its history, in which case a deleted key produces no event.
         if news.news() == v1::WatchNews::Synced {
             last = read(call, request).await?;
         }
@@ -121,7 +124,7 @@ async fn read_when_condition_holds(
     Ok(last)
 }
 
-/// Answers a PUT.
+/// Handles a PUT request, which writes a key.
 pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Response, Problem> {
     call.query.allow("a write of a key", &["key", "ttl", "keep_ttl", "timeout"])?;
     let headers = &call.head.headers;
@@ -160,7 +163,8 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
     Ok((etag(written.revision), json::response(&written)).into_response())
 }
 
-/// Writes a key only if it exists. The store compares only revisions, so this repeats a compare-and-swap until it wins.
+/// Writes a key only if it exists. The store can only compare revisions, so this retries a compare-and-swap until it
+/// succeeds, the key is deleted or the request times out.
 async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Operation) -> Result<WriteResult, Error> {
     let end = Instant::now() + call.timeout()?;
     let request = v1::GetRequest {
@@ -186,13 +190,13 @@ async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Ope
     Err(Error::conflict(Revision(0)))
 }
 
-/// Answers a PATCH, which sets or removes the deadline of a key. Its value and its revision stay.
+/// Handles a PATCH request, which sets or removes a key's TTL. The key's value and revision are unchanged.
 pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem> {
     call.query.allow("a change of a deadline", &["key", "ttl", "timeout"])?;
     let ttl_ms = call.query.read("ttl", |text| if text == "none" { Ok(0) } else { ttl_millis(text) })?;
     let ttl_ms = ttl_ms.ok_or_else(|| Error::invalid("PATCH changes only the deadline; give ?ttl=30s or ?ttl=none"))?;
     let required = match Condition::of(&call.head.headers)? {
-        // A renewal needs the key anyway. By RFC 9110, its 404 comes before any condition.
+        // A renewal requires the key to exist anyway. Per RFC 9110, its 404 takes precedence over any precondition.
         Condition::Present => None,
         condition => condition.for_write()?,
     };
@@ -210,7 +214,8 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
     }
 }
 
-/// Answers a POST with `increment`. Proxies and libraries repeat a PUT by themselves, which would count twice.
+/// Handles a POST request with the `increment` parameter. Increments don't use PUT, because proxies and libraries retry
+/// it automatically, which would count twice.
 pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<Response, Problem> {
     call.query.allow("an increment", &["key", "increment", "ttl", "timeout"])?;
     if !body.is_empty() {
@@ -220,7 +225,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         return Err(Problem::invalid("an increment takes no condition; leave If-Match and If-None-Match out"));
     }
 
-    // The `+` of `increment=+5` arrives as a space.
+    // The `+` in `increment=+5` is decoded as a space.
     let number = |text: &str| {
         text.trim().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
     };
@@ -240,7 +245,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
     }
 }
 
-/// Answers a DELETE.
+/// Handles a DELETE request for a key.
 pub(super) async fn delete(call: Call<'_>, key: Key) -> Result<Response, Problem> {
     call.query.allow("a delete of a key", &["key", "timeout"])?;
     let delete = v1::DeleteRequest {
@@ -252,10 +257,10 @@ pub(super) async fn delete(call: Call<'_>, key: Key) -> Result<Response, Problem
     Ok(json::response(&write(&call, Operation::Delete(delete)).await?))
 }
 
-/// The answer to a write.
+/// The JSON body of the response to a successful write.
 #[derive(serde::Serialize)]
 struct WriteResult {
-    /// 0 for the delete of an absent key.
+    /// The revision of the write, or 0 if a delete found the key absent.
     revision: u64,
 }
 

@@ -1,13 +1,15 @@
-//! Limits of requests for data: the share of the port that they take, the size of their bodies, and their time.
+//! Limits on HTTP data requests: their share of the port's connections, their body size, and their timeouts.
 //!
-//! Such a request counts as a call of its connection until the last byte of its answer is written, so the port neither
-//! cuts nor evicts it. Its body and its answer count towards the memory of clients (see `net/limits/memory.rs`).
+//! A data request counts as an open call on its connection until the last byte of the response is written, so the port
+//! neither closes nor evicts that connection. The request and response bodies count towards the client memory limit
+//! (see `net/limits/memory.rs`).
 //!
-//! Invariant: connections that have asked for data, open or idle, leave a part of the port free. So a health check
-//! always finds a free permit, or a connection without a call to evict.
+//! Invariant: connections that have requested data, whether busy or idle, leave part of the port free. A health check
+//! therefore always finds a free permit, or a connection without a call to evict.
 //!
-//! Invariant: no connection is cut to make room. While slots are short, each answer says that its connection closes.
-//! Requests that wait can't take all slots either, so the last ones serve one short request after the other.
+//! Invariant: no connection is dropped to free a slot. Instead, while slots are scarce, each response announces that
+//! its connection will close. Long-running requests can't take all slots either, so the remaining slots serve one short
+//! request after another.
 
 use std::{
     pin::Pin,
@@ -40,39 +42,40 @@ use crate::net::limits::{
     memory::{PortMemory, SMALL_VALUE_BYTES, no_memory_for_request},
 };
 
-/// An eighth of the port is for health checks, and another for short requests, but at most so many connections.
+/// Maximum number of connections reserved for health checks, which otherwise get an eighth of the port. Another eighth,
+/// up to `SHORT_REQUEST_SLOTS_MAX`, is reserved for short requests.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// Bodies are read freely until requests take one of so many bytes of the memory of clients. Then they take turns in as
-/// many bytes again.
+/// Request bodies are read without waiting until requests use the client memory limit divided by this number. After
+/// that, large bodies queue for a second budget of the same size.
 const BODIES_DIVISOR: usize = 3;
-/// Time for a body to find that memory. After that the request is refused.
+/// How long a request body may wait for memory before the request is rejected.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the body of a request to arrive. After that the request is refused.
+/// Timeout for receiving a request body, after which the request is rejected.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the body of a refused request to arrive. After that the refusal is sent anyway.
+/// Timeout for draining the body of a rejected request, after which the error response is sent anyway.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for a client to take an answer, or a piece of a stream of events. After that its connection is closed.
+/// Timeout for a client to read a response or one chunk of an event stream, after which its connection is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause between two looks at whether all requests are answered, while the node stops.
+/// Interval for checking during shutdown whether all requests have completed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The connections that have asked for data.
+/// Admission control for the HTTP port. Each connection that requests data occupies one of a limited number of slots.
 pub(super) struct Slots {
     connections_max: usize,
     free: Arc<Semaphore>,
-    /// With fewer free slots, they are short.
+    /// Number of free slots below which slots count as scarce.
     free_min: usize,
-    /// Permits for requests that wait.
+    /// Permits for long-running requests, such as long polls and event streams.
     waits: Arc<Semaphore>,
-    /// A permit for each byte that long bodies may take.
+    /// The memory budget for large request bodies, with one permit per byte.
     body_memory: Arc<Semaphore>,
-    /// Each open request has a clone.
+    /// Counts open requests: each one holds a clone of this `Arc`.
     open: Arc<()>,
 }
 
 impl Slots {
-    /// The slots of a port with this limit of connections.
+    /// Creates the slots for a port that accepts at most `port_connections_max` connections.
     pub(super) fn new(port_connections_max: usize, memory: &PortMemory) -> Self {
         let eighth = port_connections_max.div_ceil(8);
         let connections_max = port_connections_max - eighth.min(PROBE_CONNECTIONS_MAX);
@@ -87,7 +90,8 @@ impl Slots {
         }
     }
 
-    /// Opens a call. A connection keeps its slot from its first call to its end.
+    /// Admits a request and registers it as an open call. A connection takes a slot with its first request, and keeps
+    /// it until the connection closes.
     pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Slot, Error> {
         if !connection.has_called() {
             let permit = Arc::clone(&self.free).try_acquire_owned();
@@ -107,12 +111,13 @@ impl Slots {
         Ok(Slot { request: Arc::new(request), body_memory, reserved: None, body_bytes: 0, is_received: false })
     }
 
-    /// Whether the free slots must be kept for short requests.
+    /// Returns whether so few slots are free that they must be kept for short requests.
     pub(super) fn are_scarce(&self) -> bool {
         self.free.available_permits() < self.free_min
     }
 
-    /// Lets a request keep its slot for long.
+    /// Allows a request to hold its slot for a long time, as a long poll or an event stream does. Fails if too many
+    /// requests already do so.
     pub(super) fn allow_wait(&self, slot: &Slot) -> Result<(), Error> {
         let permit = Arc::clone(&self.waits).try_acquire_owned();
         let permit =
@@ -121,7 +126,7 @@ impl Slots {
         Ok(())
     }
 
-    /// Waits until no request is open.
+    /// Waits until all open requests have completed.
     pub(super) async fn until_idle(&self) {
         while Arc::strong_count(&self.open) > 1 {
             sleep(IDLE_POLL_INTERVAL).await;
@@ -136,8 +141,8 @@ fn overloaded_error(limit: usize, what: &str) -> Error {
     Error::overloaded(message, RETRY_MUCH_LATER_MS)
 }
 
-/// Reads and drops the body of a refused request. A client that is still sending would see a broken connection, and
-/// not the refusal.
+/// Reads and discards the body of a rejected request. Otherwise a client that is still sending would see a broken
+/// connection instead of the error response.
 pub(super) async fn discard(connection: &ConnectionState, body: Body) {
     let mut pieces = body.into_data_stream();
     let reads = async {
@@ -152,33 +157,34 @@ pub(super) async fn discard(connection: &ConnectionState, body: Body) {
     let _late = timeout(DISCARD_TIMEOUT, reads).await;
 }
 
-/// A request, until the last byte of its answer is written.
+/// The resources that a request holds until the last byte of its response is written.
 struct OpenRequest {
     call: OpenCall,
     wait: OnceLock<OwnedSemaphorePermit>,
     _open: Arc<()>,
 }
 
-/// A request that has a slot.
+/// An admitted HTTP request, which accounts for the memory of its request and response bodies.
 pub(super) struct Slot {
     request: Arc<OpenRequest>,
     body_memory: Arc<Semaphore>,
-    /// Its part of that memory.
+    /// The permits that this request's body holds from `body_memory`.
     reserved: Option<OwnedSemaphorePermit>,
-    /// Bytes of its body that are counted.
+    /// Number of request body bytes currently charged to the connection.
     body_bytes: usize,
     is_received: bool,
 }
 
 impl Slot {
-    /// Reads the body. One that is somewhat too long is read and dropped, so that its sender gets to see the refusal.
+    /// Reads the request body. A body that is moderately over the size limit is read and discarded, so that the client
+    /// gets to see the error response.
     pub(super) async fn receive(&mut self, headers: &HeaderMap, body: Body) -> Result<Bytes, Problem> {
         let too_long = || {
             let message = format!("the body is too long; a value or a transaction has at most {VALUE_BYTES_MAX} bytes");
             Problem::refused(StatusCode::PAYLOAD_TOO_LARGE, message)
         };
 
-        // A sender with `Expect` waits before it sends the body, so it sees a refusal at once.
+        // A client that sends `Expect` waits before sending the body, so it sees a rejection immediately.
         let bytes_max = if headers.contains_key(header::EXPECT) { VALUE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         if body.size_hint().lower() > bytes_max as u64 {
             return Err(too_long());
@@ -217,12 +223,13 @@ impl Slot {
         if !has_memory {
             return Err(no_memory_for_request().into());
         }
-        // The value may stay in a table for long, which counts only its length.
+        // Drop spare capacity. The value may stay in a memtable for a long time, where only its length is accounted
+        // for.
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }
     }
 
-    /// Waits until more of a body of at most this length may be kept. Bodies that all arrived at once would exceed the
-    /// limit, and cost their connections.
+    /// Waits for memory to buffer the rest of a body of at most `length` bytes. Returns false on timeout. Without this,
+    /// bodies that arrive concurrently could exceed the memory limit and get their connections closed.
     async fn reserve_body_memory(&mut self, length: usize) -> bool {
         let memory = self.request.call.connection().port_memory();
         if self.reserved.is_some() || memory.request_bytes() < memory.bytes_max() / BODIES_DIVISOR {
@@ -238,12 +245,13 @@ impl Slot {
         self.request.call.connection().count_partial(std::mem::replace(&mut self.body_bytes, bytes), bytes);
     }
 
-    /// Whether the connection can serve another request.
+    /// Returns whether the connection can be kept alive for another request.
     pub(super) fn can_keep_alive(&self) -> bool {
         self.is_received && !self.request.call.connection().is_closing()
     }
 
-    /// Returns the same body, which keeps the call open and is counted until it is written.
+    /// Wraps a response body so that the call stays open, and the body's memory is accounted for, until it has been
+    /// written.
     pub(super) fn send(self, body: Body) -> Body {
         Body::new(ResponseBody { body, request: Arc::clone(&self.request) })
     }
@@ -255,7 +263,7 @@ impl Drop for Slot {
     }
 }
 
-/// The body of a response.
+/// A response body that keeps its request open, and tracks each chunk until it is written.
 struct ResponseBody {
     body: Body,
     request: Arc<OpenRequest>,
@@ -282,7 +290,7 @@ impl http_body::Body for ResponseBody {
     }
 }
 
-/// A piece of a response. It is dropped once it is written or the connection is closed.
+/// A response chunk waiting to be sent. It is dropped once it is written or the connection closes.
 struct UnsentChunk {
     bytes: Bytes,
     timer: AbortHandle,

@@ -1,14 +1,14 @@
-//! Lists a range of keys, one page for each request. The node keeps nothing between pages: the address of the next one
-//! has the last key, and the id of the snapshot if the listing reads one. An older node refuses that parameter, so such a
-//! listing never goes on as a plain one.
+//! Lists a key range, one page per request. The node keeps no state between pages: the URL of the next page contains
+//! the last key, and the snapshot id if the listing reads a snapshot. An older node rejects that parameter, so a
+//! snapshot listing never silently continues as a plain one.
 //!
-//! A proxy may serve the node below a path that the node can't know, so a request that has passed one gets `next` as a reference
-//! relative to its own address: `?after=...`. Other callers get the whole path, which they may use as a request's target.
+//! A proxy may expose the node under a path that the node doesn't know, so a proxied request gets `next` as a reference
+//! relative to its own URL: `?after=...`. Other clients get the full path, which they can use as a request target.
 //!
 //! A request counts as proxied if it is HTTP/1.0, or has `Forwarded`, `Via`, `X-Real-IP`, or one of `X-Forwarded-For`,
 //! `-Host`, `-Prefix` and `-Proto`.
 //!
-//! JSON escapes can grow a page to 6 MiB. A request whose page is not fetched within 60 s gets 504.
+//! JSON escaping can grow a page to 6 MiB. If a page isn't fetched within 60 s, the request fails with 504.
 
 use axum::{
     extract::Request,
@@ -30,22 +30,22 @@ use tokio::time::timeout;
 use super::{call::Call, json, problem::Problem, query::quoted};
 use crate::api::gateway::ScanPages;
 
-/// Default and highest `limit`.
+/// Default and maximum value of `limit`, the number of entries in a listing page.
 const ENTRIES_MAX: usize = 1_000;
-/// Bytes of keys and values in a page, unless it has a single entry. Further entries go into the next page.
+/// Maximum total bytes of keys and values in a listing page. A page with a single entry may be larger.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Headers that proxies add. A plain nginx adds none, and speaks HTTP/1.0.
+/// Headers that identify a proxied request. nginx adds none by default, but uses HTTP/1.0.
 const PROXY_HEADERS: [&str; 7] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-prefix", "x-forwarded-proto", "x-real-ip"];
 
 #[derive(Serialize)]
 struct Page<'a> {
     entries: Vec<json::Entry<'a>>,
-    /// The address of the next page; `None` on the last one.
+    /// The URL of the next page, or `None` on the last page.
     next: Option<String>,
 }
 
-/// Answers a GET or a HEAD without a key.
+/// Handles a GET or HEAD request without a key, by returning one page of a listing.
 pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
     query.allow(
@@ -62,7 +62,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let keys_only = query.switch("keys_only")?;
     let (consistency, age_ms_max) = query.consistency()?;
 
-    // An empty id must not pass, since the scan would open a new snapshot.
+    // Reject an empty id, which would make the scan open a new snapshot.
     let id = query.read("snapshot", |text| {
         text.parse::<SnapshotId>().map_err(|error| format!("{error}, or begin with only consistency=snapshot"))
     })?;
@@ -70,7 +70,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let request = v1::ScanRequest {
         range: Some(query.range()),
         reverse: query.switch("reverse")?,
-        // One more entry tells whether there is a next page.
+        // Fetch one extra entry to find out whether there is a next page.
         limit: Some(limit as u64 + 1),
         keys_only,
         consistency: consistency.into(),
@@ -85,12 +85,13 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
 
-    // The caller of a HEAD gets neither `next` nor the entries, so a HEAD leaves no snapshot open and ends none.
+    // A HEAD response has neither `next` nor entries, so it must not leave a new snapshot open or close an existing
+    // one.
     drop(scan.pages);
     if let Some(snapshot) = scan.snapshot {
         call.query.set("snapshot", snapshot.id().to_string());
         if call.head.method == Method::GET {
-            // Many callers want only a first page, and none has a way to close its snapshot.
+            // Many clients only want the first page, and they have no way to close the snapshot.
             if has_more && id.is_none() {
                 Box::pin(snapshot.allow_eviction()).await;
             }
@@ -113,7 +114,8 @@ fn is_proxied(head: &Parts) -> bool {
     head.version == Version::HTTP_10 || PROXY_HEADERS.iter().any(|name| head.headers.contains_key(*name))
 }
 
-/// Takes `/?after=...` for the next page of a listing. Callers that append `next` to the node's address ask for that.
+/// Rewrites `/?after=...` to `/v1/keys?after=...`. Clients that append a relative `next` link to the node's base URL
+/// request that path.
 pub(super) async fn rewrite_root_listing(mut request: Request) -> Request {
     let is_next =
         |query: &&str| query.split('&').any(|pair| pair.starts_with("after=") || pair.starts_with("after64="));
@@ -125,7 +127,7 @@ pub(super) async fn rewrite_root_listing(mut request: Request) -> Request {
     request
 }
 
-/// The entries of a page, and whether another one follows them.
+/// Collects one page of entries from a scan. Also returns whether more entries follow.
 async fn collect(scan: &mut ScanPages, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
     let mut entries = Vec::new();
     let mut bytes = 0;

@@ -1,16 +1,17 @@
-//! The HTTP port: liveness, readiness and metrics ([`probes`]), with `--ui` the [`page`], and with `--http-data` the keys under `/v1/`.
+//! The HTTP port. It serves liveness, readiness and metrics ([`probes`]), the web UI ([`page`]) with `--ui`, and data
+//! under `/v1/` with `--http-data`.
 //!
-//! A request for data passes these parts in turn:
+//! A data request passes through these stages:
 //!
-//! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
-//! * `access` decides on its caller, as on every port.
-//! * [`limits`] gives its connection a slot, reads its body, and counts its memory.
-//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`], [`events`], [`topics`] or [`transact`] run it
-//!   through the gateway.
-//! * [`json`] and [`problem`] write its answer.
+//! * [`browsers`] rejects unknown host names and origins, responds to CORS preflights, and adds security headers.
+//! * `access` authorizes the client, as on every port.
+//! * [`limits`] assigns the connection a slot, reads the body, and accounts for its memory.
+//! * [`query`] and [`conditions`] parse the request, and [`keys`], [`listing`], [`events`], [`topics`] or [`transact`]
+//!   execute it through the gateway.
+//! * [`json`] and [`problem`] write the response.
 //!
-//! Invariant: only a connection with a slot stays open after a response. Every other one serves one request, and is
-//! closed when its time is up (see `net/port.rs`), so that nobody can hold it.
+//! Invariant: only a connection with a slot stays open after a response. Any other connection serves one request, and
+//! is closed when it times out (see `net/port.rs`), so that no client can hold on to it.
 
 mod browsers;
 mod call;
@@ -61,11 +62,12 @@ use crate::{
     support::stop::stopping,
 };
 
-/// Sent with each response after which the connection stays open. It is half of the port's real limit, so that a client
-/// does not send a request while the node closes the connection.
+/// The `Keep-Alive` header value for responses that leave the connection open. It advertises half of the port's real
+/// idle timeout, so that a client doesn't send a request just as the node closes the connection.
 const KEEP_ALIVE: &str = "timeout=5";
 
-/// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
+/// Serves the HTTP port until the node shuts down. Drops `serves_data` once shutdown has begun and all data requests
+/// have completed.
 pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
     let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
@@ -81,7 +83,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
         .layer(from_fn_with_state(Arc::new(rules), browsers::enforce_origin_policy))
         .layer(from_fn(keep_event_source_retrying))
         .layer(map_response(close_unless_keep_alive));
-    // A layer runs after the route is chosen, so the layer that rewrites paths needs an outer router.
+    // Layers run after routing, so the layer that rewrites paths needs an outer router.
     let router = Router::new().fallback_service(router).layer(map_request(listing::rewrite_root_listing));
     let router = router.into_make_service_with_connect_info::<Origin>();
 
@@ -104,8 +106,9 @@ async fn close_unless_keep_alive(mut response: Response) -> Response {
     response
 }
 
-/// Turns the refusal of a watch or a subscription that may succeed later into a stream with one `failed` event, if the caller accepts only
-/// streams. A browser's `EventSource` comes back after the end of a stream, and never after another status than 200.
+/// Middleware that turns a retryable error from a watch or subscription into a 200 stream with one `failed` event, if
+/// the client accepts only event streams. A browser's `EventSource` reconnects when a stream ends, but never after a
+/// status other than 200.
 async fn keep_event_source_retrying(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_event_source = request.method() == Method::GET
@@ -122,7 +125,7 @@ async fn keep_event_source_retrying(request: Request, next: Next) -> Response {
     (StatusCode::OK, head.headers, events::HEADERS, Body::from_stream(event)).into_response()
 }
 
-/// State of the handlers for data.
+/// State shared by the HTTP data handlers.
 struct Api {
     gateway: Gateway,
     slots: Slots,
@@ -149,7 +152,7 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
 
 impl Api {
     fn admit(&self, head: &Parts) -> Result<Slot, Problem> {
-        // This port does not limit the frames and streams of HTTP/2, so such a connection must not stay.
+        // This port doesn't limit HTTP/2 frames and streams, so an HTTP/2 connection must not stay open.
         if head.version > Version::HTTP_11 {
             return Err(Problem::refused(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
@@ -165,7 +168,7 @@ impl Api {
     }
 
     async fn run(&self, head: &Parts, body: Body, slot: &mut Slot) -> Result<Response, Problem> {
-        // The body comes first. A client that is still sending might never see a refusal.
+        // Read the body first, because a client that is still sending might never see an error response.
         let body = slot.receive(&head.headers, body).await?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
@@ -184,7 +187,7 @@ impl Api {
         }
         if let Some(route) = topics::route(path) {
             conditions::check_untagged(&head.headers, method == Method::PUT)?;
-            // Without the box, the future of each request for a key would be as large as that of a topic's request.
+            // Boxed, so that the future of every key request isn't as large as that of a topic request.
             return Box::pin(topics::answer(call, route, body)).await;
         }
         if path == transact::PATH {

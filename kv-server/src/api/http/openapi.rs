@@ -1,7 +1,7 @@
-//! Serves `openapi.json`, the description of all routes of the port.
+//! Serves `openapi.json`, the OpenAPI description of all routes on the HTTP port.
 //!
-//! Edit that file together with a route. The server's tests compare its paths, methods and parameters with a running
-//! node, and `.ci/long http` does so for bodies and answers.
+//! Update that file whenever a route changes. The server's tests compare its paths, methods and parameters with a
+//! running node, and `.ci/long http` does the same for request and response bodies.
 
 use axum::{
     http::{Method, header},

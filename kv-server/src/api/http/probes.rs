@@ -1,9 +1,9 @@
-//! Liveness, readiness and metrics, of all members of the host.
+//! Liveness, readiness and metrics endpoints, covering all members of the host.
 //!
-//! Rendering metrics needs a report from the event loop, so it happens at most [`METRICS_PER_SECOND_MAX`] times a
-//! second; other requests get the last result. With thousands of shards the text takes longer than an election timeout,
-//! so another thread writes it, one text at a time. Requests that wait meanwhile, at most one for each connection or
-//! stream of the port, share the next one.
+//! Rendering metrics needs a report from the event loop, so it happens at most [`METRICS_PER_SECOND_MAX`] times per
+//! second, and other requests get the cached result. With thousands of shards, rendering takes longer than an election
+//! timeout, so it runs on another thread, one rendering at a time. Requests that arrive meanwhile (at most one per
+//! connection or stream on the port) share the next rendering.
 
 use std::{
     collections::BTreeMap,
@@ -33,10 +33,10 @@ use crate::{
     telemetry::{metrics::Metrics, status::Report},
 };
 
-/// How often metrics are rendered in a second. Beyond it requests get the last result.
+/// Maximum number of times per second that metrics are rendered. Additional requests get the cached result.
 const METRICS_PER_SECOND_MAX: u32 = 20;
 
-/// The three pages.
+/// Returns the routes for `/health`, `/ready` and `/metrics`.
 pub(super) fn routes(shared: &Arc<Shared>) -> Router {
     let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
     Router::new()
@@ -46,19 +46,19 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router {
         .with_state(Arc::new(ProbeState { shared: Arc::clone(shared), metrics: last, topic_scans: Default::default() }))
 }
 
-/// State of the request handlers.
+/// State shared by the readiness and metrics handlers.
 struct ProbeState {
     shared: Arc<Shared>,
     metrics: Arc<Mutex<RenderedMetrics>>,
     topic_scans: std::sync::Mutex<BTreeMap<NodeId, Arc<Mutex<ScanSchedule>>>>,
 }
 
-/// The metrics as last rendered.
+/// The cached metrics text, and the state of the rate limit on rendering it.
 struct RenderedMetrics {
     text: Bytes,
-    /// When the report for the text was requested; `None` before the first text.
+    /// When the event loop report behind `text` was requested. `None` until the first rendering.
     as_of: Option<Instant>,
-    /// Start of the second in which `times` are counted.
+    /// Start of the one-second window in which `render_count` is counted.
     window_start: Instant,
     render_count: u32,
 }
@@ -68,7 +68,7 @@ impl RenderedMetrics {
         Self { text: Bytes::new(), as_of: None, window_start: Instant::now(), render_count: 0 }
     }
 
-    /// Whether the metrics may be rendered once more.
+    /// Counts an attempt to render the metrics, and returns whether it is within the rate limit.
     fn may_render(&mut self, now: Instant) -> bool {
         if now.duration_since(self.window_start) >= Duration::from_secs(1) {
             self.window_start = now;
@@ -114,7 +114,8 @@ async fn metrics(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     }
 }
 
-/// The text for a request that arrived at this time. `report` and `render` run only if the last text won't do.
+/// Returns the metrics text for a request that arrived at `arrived`. The cached text is reused if it is newer than the
+/// request or the rate limit is exceeded. Otherwise this runs `report` and `render`.
 async fn scrape<R: Send + 'static>(
     last: &Arc<Mutex<RenderedMetrics>>,
     arrived: Instant,
@@ -127,7 +128,7 @@ async fn scrape<R: Send + 'static>(
         return Ok(last.text.clone());
     }
     let report = report.await?;
-    // The thread owns the lock, so clients that hang up can't start more threads.
+    // The blocking thread owns the lock, so clients that disconnect can't cause more threads to start.
     let rendered = spawn_blocking(move || {
         last.text = Bytes::from(render(&report));
         last.as_of = Some(now);

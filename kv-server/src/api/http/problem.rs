@@ -1,10 +1,10 @@
-//! Errors as `application/problem+json` (RFC 9457), with the kind and the outcome that gRPC gives them.
+//! Errors as `application/problem+json` (RFC 9457), with the same kind and outcome as in gRPC.
 //!
-//! Proxies, libraries and `curl --retry` send a PUT or a DELETE again because of its status alone: after 408, 429 and
-//! most of the 5xx.
+//! Proxies, libraries and `curl --retry` retry a PUT or DELETE based on the status alone: after 408, 429 and most 5xx
+//! codes.
 //!
 //! Invariant: a write that may have taken effect fails with [`UNKNOWN_OUTCOME`] and without `Retry-After`. No other
-//! error has that status.
+//! error uses that status.
 
 use std::borrow::Cow;
 
@@ -23,20 +23,21 @@ use crate::{
     convert::{error_from_status, error_to_wire},
 };
 
-/// HTTP has no status for an unknown outcome. Clients give this one no meaning, and take it for an error.
+/// The status for a write whose outcome is unknown. HTTP has no status for this, but clients treat 424 as an error
+/// without giving it a special meaning.
 const UNKNOWN_OUTCOME: StatusCode = StatusCode::FAILED_DEPENDENCY;
 
-/// An error with its status.
+/// An error and the HTTP status to return it with.
 #[derive(Debug)]
 pub(super) struct Problem {
     status: StatusCode,
     error: Error,
     header: Option<Box<(HeaderName, HeaderValue)>>,
-    /// The key of a transaction's unmet requirement.
+    /// The key whose transaction requirement failed, if any.
     key: Option<Box<[u8]>>,
 }
 
-/// The JSON of a problem.
+/// The JSON body of an error response, as defined by RFC 9457.
 #[derive(Default, Serialize)]
 pub(super) struct Document<'a> {
     title: &'static str,
@@ -50,44 +51,46 @@ pub(super) struct Document<'a> {
     current: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
-    /// An object with `key` or `key64`.
+    /// The key that the error concerns, flattened into a `key` or `key64` field.
     #[serde(flatten)]
     key: Option<Value>,
 }
 
 impl Problem {
-    /// A request that can never succeed as it is.
+    /// Creates a 400 error for a request that can never succeed unchanged.
     pub(super) fn invalid(message: impl Into<Cow<'static, str>>) -> Self {
         Error::invalid(message).into()
     }
 
-    /// The same, with a status that says more than 400.
+    /// Creates an error for an invalid request, with a status more specific than 400.
     pub(super) fn refused(status: StatusCode, message: impl Into<Cow<'static, str>>) -> Self {
         Self::invalid(message).with_status(status)
     }
 
-    /// A request with another method than those that are `allowed`.
+    /// Creates a 405 error whose `Allow` header lists the `allowed` methods.
     pub(super) fn method_not_allowed(allowed: &'static str, advice: &str) -> Self {
         let problem = Self::refused(StatusCode::METHOD_NOT_ALLOWED, format!("this path takes {allowed}; {advice}"));
         Self { header: Some(Box::new((header::ALLOW, HeaderValue::from_static(allowed)))), ..problem }
     }
 
-    /// The error of a read. A read has no effect, so it can always be sent again.
+    /// Converts the error of a read. Reads have no effect, so the outcome is always "not applied", and the request can
+    /// be retried.
     pub(super) fn of_read(error: Error) -> Self {
         error.with_outcome(Outcome::NotApplied).into()
     }
 
-    /// The same problem with another status.
+    /// Replaces the error's HTTP status.
     pub(super) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
 
-    /// The same problem, about this key.
+    /// Attaches the key that the error concerns.
     pub(super) fn with_key(self, key: &[u8]) -> Self {
         Self { key: Some(key.into()), ..self }
     }
 
-    /// Replaces the text with which `access` has refused a caller. Other responses stay as they are.
+    /// Replaces the plain-text body of a rejection from the `access` guard with a JSON problem. Other responses are
+    /// returned unchanged.
     pub(super) fn replace_denial_body(mut page: Response) -> Response {
         let Some(refusal) = page.extensions_mut().remove::<Status>() else { return page };
         let error = match refusal.code() {
@@ -99,7 +102,7 @@ impl Problem {
         Self { status: page.status(), error, header, key: None }.into_response()
     }
 
-    /// Its JSON.
+    /// Returns the error's JSON body.
     pub(super) fn document(&self) -> Document<'_> {
         let detail = error_to_wire(&self.error);
         Document {
@@ -159,7 +162,7 @@ impl<'a> Document<'a> {
     }
 }
 
-/// The answer to a read of an absent key. That is no error in gRPC, so it has no kind.
+/// Returns the 404 response for an absent key. gRPC doesn't treat an absent key as an error, so the body has no `kind`.
 pub(super) fn key_not_found() -> Response {
     let document = Document::new(StatusCode::NOT_FOUND, "the key is absent".into());
     Document { current: Some(0), ..document }.response(StatusCode::NOT_FOUND)

@@ -1,9 +1,9 @@
-//! Reads the key in a path, and the parameters behind it.
+//! Parses the key in a URL path, and the query parameters.
 //!
-//! In a parameter, `+` is a space. Base64 may use either alphabet.
+//! In a query parameter, `+` means a space. Base64 may use the standard or the URL-safe alphabet.
 //!
-//! Invariant: nothing is ignored. A parameter that is unknown, given twice or malformed fails the request with its name,
-//! because a mistyped `ttl` or `prefix` would otherwise change what the request does.
+//! Invariant: nothing is ignored. An unknown, repeated or malformed parameter fails the request with an error that
+//! names it, because a mistyped `ttl` or `prefix` would otherwise change what the request does.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,21 +16,22 @@ use kv_core::{
 use kv_proto::v1;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-/// Most parameters of a request. No path takes as many, so more are refused.
+/// Maximum number of query parameters in a request. No route takes this many, so a request with more is rejected.
 const PARAMETERS_MAX: usize = 16;
-/// An error quotes so many characters of the caller's text.
+/// Maximum number of characters of client input that are quoted in an error message.
 const QUOTED_CHARS_MAX: usize = 60;
-/// Parameters whose values are bytes. Each also has a form in base64, with `64` behind its name.
+/// Query parameters whose values are arbitrary bytes. Each also has a base64 form, whose name has the suffix `64`.
 const BYTES_PARAMETERS: [&str; 5] = ["key", "prefix", "from", "to", "after"];
-/// Bytes that are escaped in the addresses that the node writes.
+/// The bytes that are percent-encoded in URLs that the node generates.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'/');
 
-/// The decoded parameters of a request. `key64` stands here as `key`, and so on.
+/// The decoded query parameters of a request. Base64 parameters are stored under their plain name, for example `key64`
+/// as `key`.
 #[derive(Debug)]
 pub(super) struct Query(BTreeMap<String, Bytes>);
 
 impl Query {
-    /// Reads the text behind the `?`. A `+` is a space there, as in forms.
+    /// Parses a URL query string. A `+` is decoded as a space, as in HTML forms.
     pub(super) fn parse(text: &str) -> Result<Self, Error> {
         let mut parameters = BTreeMap::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -52,7 +53,7 @@ impl Query {
         Ok(Self(parameters))
     }
 
-    /// Refuses all parameters but these. `request` names the request for the message.
+    /// Rejects any parameter that is not in `known`. `request` describes the request in the error message.
     pub(super) fn allow(&self, request: &str, known: &[&str]) -> Result<(), Error> {
         let Some(name) = self.0.keys().find(|name| !known.contains(&name.as_str())) else { return Ok(()) };
         let is_near = |known: &&&str| name.len() <= QUOTED_CHARS_MAX && strsim::jaro_winkler(name, known) > 0.85;
@@ -64,18 +65,19 @@ impl Query {
         Err(Error::invalid(format!("{request} has no parameter {}; {advice}", quoted(name.as_bytes()))))
     }
 
-    /// The value of a parameter.
+    /// Returns the raw value of a query parameter, if present.
     pub(super) fn bytes(&self, name: &str) -> Option<Bytes> {
         self.0.get(name).cloned()
     }
 
-    /// The value of a parameter as `read` makes it from its text, which says the cause if it can't.
+    /// Parses a query parameter with `read`, or returns `None` if it is absent. An error from `read` is included in a
+    /// message that names the parameter.
     pub(super) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, Error> {
         let value = self.0.get(name).map(|value| read(&String::from_utf8_lossy(value))).transpose();
         value.map_err(|cause| Error::invalid(format!("the parameter `{name}` is wrong: {cause}")))
     }
 
-    /// Whether a switch is on. Its name alone switches it on.
+    /// Parses a boolean parameter. A parameter without a value is true, and an absent one is false.
     pub(super) fn switch(&self, name: &str) -> Result<bool, Error> {
         let value = self.read(name, |text| match text.to_ascii_lowercase().as_str() {
             "" | "true" | "1" => Ok(true),
@@ -85,7 +87,7 @@ impl Query {
         Ok(value?.unwrap_or(false))
     }
 
-    /// A time above 0 and up to `longest`.
+    /// Parses a duration parameter, which must be greater than 0 and at most `longest`.
     pub(super) fn duration(&self, name: &str, longest: Duration) -> Result<Option<Duration>, Error> {
         self.read(name, |text| match kv_client::text::duration(text)? {
             time if time.is_zero() || time > longest => {
@@ -95,7 +97,8 @@ impl Query {
         })
     }
 
-    /// The parameter `consistency`, with the greatest age in milliseconds.
+    /// Parses the `consistency` parameter. Also returns the maximum staleness in milliseconds for bounded reads, and 0
+    /// otherwise.
     pub(super) fn consistency(&self) -> Result<(v1::Consistency, u64), Error> {
         let value = self.read("consistency", |text| match (text, text.strip_prefix("bounded=")) {
             ("linearizable", _) => Ok((v1::Consistency::Linearizable, 0)),
@@ -113,12 +116,12 @@ impl Query {
         Ok(value?.unwrap_or((v1::Consistency::Linearizable, 0)))
     }
 
-    /// The key that a parameter names.
+    /// Returns the key given by the `key` parameter, if any.
     pub(super) fn key(&self) -> Result<Option<Key>, Error> {
         self.bytes("key").map(Key::new).transpose()
     }
 
-    /// The key that the rest of a path names.
+    /// Decodes the key from the part of the URL path that follows `/v1/keys/`.
     pub(super) fn key_of_path(&self, path: &str) -> Result<Key, Error> {
         if self.0.contains_key("key") {
             return Err(Error::invalid("the path and a parameter both name a key; leave one out"));
@@ -126,7 +129,8 @@ impl Query {
         if path.is_empty() {
             return Err(Error::invalid("the path names no key; to list keys, leave the last slash out"));
         }
-        // Proxies and libraries merge slashes and resolve dots, so such a path would name different keys for different callers.
+        // Proxies and libraries merge slashes and resolve dots, so such a path would refer to different keys for
+        // different clients.
         let has_dots = path.contains('/') && path.split('/').any(|part| matches!(part, "." | ".."));
         if path.starts_with('/') || path.contains("//") || has_dots {
             return Err(Error::invalid(
@@ -136,13 +140,14 @@ impl Query {
         Key::new(unescaped(path).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
     }
 
-    /// The parameters `prefix`, `from` and `to`.
+    /// Returns the key range given by the `prefix`, `from` and `to` parameters.
     pub(super) fn range(&self) -> v1::KeyRange {
         let [prefix, from, to] = ["prefix", "from", "to"].map(|name| self.bytes(name).unwrap_or_default());
         v1::KeyRange { prefix, from, to }
     }
 
-    /// Adds to the refusal of a range which of these parameters is too long. The store knows only the range that they make.
+    /// Rewrites an invalid range error to say which of the parameters in `names` is too long. The store can't, because
+    /// it only sees the resulting range.
     pub(super) fn explain_oversized_bound(&self, names: &[&str], error: Error) -> Error {
         let long = names.iter().find(|name| self.bytes(name).is_some_and(|bound| bound.len() > KEY_BYTES_MAX));
         match long {
@@ -153,18 +158,18 @@ impl Query {
         }
     }
 
-    /// Sets a parameter, for the address of the next page.
+    /// Sets a parameter for use in the URL of the next page.
     pub(super) fn set(&mut self, name: &str, value: String) {
         self.0.insert(name.to_owned(), value.into());
     }
 
-    /// The same parameters as text, with this value for `after`.
+    /// Encodes the parameters as a query string, with `after` set to `key`.
     pub(super) fn with_after(&self, key: &[u8]) -> String {
         let others =
             self.0.iter().filter(|(name, _)| *name != "after").map(|(name, value)| (name.as_str(), &value[..]));
         let pair = |(name, value): (&str, &[u8])| match percent_encode(value, ESCAPED).to_string() {
             text if text.len() > KEY_BYTES_MAX && BYTES_PARAMETERS.contains(&name) => {
-                // nginx refuses addresses of 8 KiB, and escapes can triple a key.
+                // nginx rejects URLs of 8 KiB, and percent-encoding can triple a key's length.
                 format!("{name}64={}", URL_SAFE_NO_PAD.encode(value))
             }
             text => format!("{name}={text}"),
@@ -173,7 +178,7 @@ impl Query {
     }
 }
 
-/// Reads a time to live, rounded up to milliseconds.
+/// Parses a TTL and returns it in milliseconds, rounded up.
 pub(super) fn ttl_millis(text: &str) -> Result<u64, String> {
     let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
     Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
@@ -190,13 +195,13 @@ fn unescaped(text: &str) -> Result<Bytes, &'static str> {
     Ok(percent_decode_str(text).collect())
 }
 
-/// Reads base64 in either alphabet, with or without padding.
+/// Decodes base64 in the standard or the URL-safe alphabet, with or without padding.
 pub(super) fn from_base64(text: &[u8]) -> Option<Bytes> {
     let text = str::from_utf8(text).ok()?.trim_end_matches('=').replace('+', "-").replace('/', "_");
     URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
 }
 
-/// The beginning of a caller's text, for a message.
+/// Truncates, escapes and quotes client input for use in an error message.
 pub(super) fn quoted(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     let shown: String = text.chars().take(QUOTED_CHARS_MAX).collect();

@@ -1,9 +1,10 @@
-//! Topics under `/v1/topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the requests.
+//! HTTP handlers for topics under `/v1/topics`. This module only converts requests and responses. The
+//! [gateway](crate::api::gateway::topics) executes them.
 //!
-//! A key or value is sent as base64 if it is not UTF-8, or has control characters other than white space.
+//! A key or value is sent as base64 if it isn't UTF-8, or if it contains control characters other than whitespace.
 //!
-//! Invariant: no GET changes anything. A foreign page can send a POST without a preflight, but never without its
-//! `Origin`, which [`browsers`](super::browsers) checks.
+//! Invariant: a GET never changes anything. A cross-origin page can send a POST without a preflight, but never without
+//! its `Origin`, which [`browsers`](super::browsers) checks.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -40,13 +41,14 @@ use crate::api::gateway::topics::{TopicError, delivery_ids, id_texts, nack};
 
 type Answer = Result<Response, Problem>;
 
-/// The topic that a path names, and the action behind it. Either may be empty.
+/// Splits a path under `/v1/topics` into the topic name and the action, either of which may be empty. Returns `None`
+/// for any other path.
 pub(super) fn route(path: &str) -> Option<(&str, &str)> {
     let rest = if path == "/v1/topics" { "" } else { path.strip_prefix("/v1/topics/")? };
     Some(rest.split_once('/').unwrap_or((rest, "")))
 }
 
-/// Answers a request with such a path.
+/// Dispatches a request under `/v1/topics` by its action and method.
 pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: Bytes) -> Answer {
     if call.head.uri.path() == "/v1/topics" && ![Method::GET, Method::HEAD].contains(&call.head.method) {
         return Err(Problem::method_not_allowed("GET, HEAD", "to change a topic, name it: /v1/topics/TOPIC"));
@@ -112,7 +114,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
         query.read("groups", |list| list.split(',').map(name).collect::<Result<Vec<_>, _>>())?.unwrap_or_default();
     options.is_ordered = query.switch("ordered")?;
 
-    // An absent limit keeps its default, and `none` removes it.
+    // An omitted limit keeps its default, and `none` removes the limit.
     options.max_messages = query.read("max_messages", number_limit::<u64>)?.unwrap_or(options.max_messages);
     options.max_bytes = query.read("max_bytes", size_limit)?.unwrap_or(options.max_bytes);
     options.max_age = query.read("max_age", age_limit)?.unwrap_or(options.max_age);
@@ -158,8 +160,10 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
     Ok(response(&answer))
 }
 
-/// Libraries send `Idempotency-Key` by themselves, and release 0.1.2 ignores it. So the header never makes a publish fail:
-/// it counts only from level 4 on, and a header that is too long for an id is replaced by its hash.
+/// Returns a publish's deduplication id, from the `id` parameter or the `Idempotency-Key` header.
+///
+/// Libraries send the header automatically, and release 0.1.2 ignores it, so it must never make a publish fail. It is
+/// therefore used only from cluster level 4 on, and is replaced by its hash if it is too long for an id.
 fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     call.query.bytes("id").or_else(|| {
         let header = call.head.headers.get("idempotency-key")?.as_bytes();
@@ -171,10 +175,10 @@ fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
     })
 }
 
-/// The id of each event is the position behind it.
+/// Serves a topic subscription as server-sent events. Each event's id is the position to resume from after it.
 async fn subscribe(call: &Call<'_>, topic: &str) -> Answer {
     call.query.allow("a subscription", &["from", "timeout"])?;
-    // A browser comes back to the same address, so the header is newer than the parameter.
+    // A browser reconnects to the same URL, so the header is more recent than the query parameter.
     let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
     let from = last_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()).or_else(|| text_of(call, "from"));
     let start = from.map_or(Ok(Start::Now), |from| from.parse::<Start>());
@@ -231,7 +235,7 @@ async fn fail(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
     Ok(response(&json!({ "late": id_texts(&late) })))
 }
 
-/// A body has the ids as words, or as an array of JSON.
+/// Parses the delivery ids in a request body, which are either separated by whitespace or given as a JSON array.
 fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
     let body = String::from_utf8_lossy(body);
     let is_between = |one: char| one.is_whitespace() || "[\",]".contains(one);
@@ -239,7 +243,8 @@ fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
     delivery_ids(&ids).map_err(|error| Problem::invalid(format!("the body is wrong: {}", error.message())))
 }
 
-/// Control characters grow sixfold in JSON, so bytes with other ones than white space stand in base64 too.
+/// Converts a topic message to JSON. A key or value is base64-encoded if it isn't UTF-8 or contains non-whitespace
+/// control characters, which JSON escaping would expand sixfold.
 fn as_json(message: &Message) -> Value {
     let mut object =
         json!({ "partition": message.partition, "offset": message.offset, "time_ms": time_ms(message.time) });
@@ -269,7 +274,7 @@ fn number(text: &str) -> Result<u32, String> {
     text.trim().parse().ok().filter(|number| *number > 0).ok_or_else(|| "write a whole number from 1".to_owned())
 }
 
-// The client checks the following bounds too, but its errors can't name the parameter.
+// The client library also checks the bounds below, but its errors can't name the query parameter.
 
 fn count(text: &str) -> Result<u32, String> {
     let count = number(text).ok().filter(|count| *count as usize <= BATCH_MAX);
@@ -282,7 +287,7 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 fn name_prefix(text: &str) -> Result<String, String> {
-    // The bound of a range may be one byte longer than a key.
+    // A range bound may be one byte longer than a key.
     if TOPICS.len() + text.len() > KEY_BYTES_MAX + 1 {
         return Err("it is longer than any name".to_owned());
     }

@@ -1,10 +1,11 @@
-//! Transactions, in the [JSON of the sockets](crate::api::json::transaction).
+//! The HTTP handler for transactions, which use the [same JSON format as the socket
+//! server](crate::api::json::transaction).
 //!
-//! The node runs the client's code as the request's user, so rights, limits and the audit log apply as over gRPC. It
-//! repeats a transaction that the cluster has aborted, and none whose outcome is unknown.
+//! The node runs the client library's code as the request's user, so permissions, rate limits and the audit log apply
+//! as they do over gRPC. It retries a transaction that the cluster aborted, but never one whose outcome is unknown.
 //!
-//! Any `Content-Type` will do, because `curl -d` sends that of a form. So a foreign page needs no preflight, and
-//! [`browsers`](super::browsers) refuses it by its `Origin`.
+//! Any `Content-Type` is accepted, because `curl -d` sends the one for forms. A cross-origin page therefore needs no
+//! preflight, and [`browsers`](super::browsers) rejects it by its `Origin`.
 
 use axum::{
     http::{HeaderMap, Method, StatusCode, header},
@@ -35,7 +36,7 @@ pub(super) async fn answer(call: Call<'_>, body: Bytes) -> Result<Response, Prob
     call.query.allow("a transaction", &["timeout"])?;
     check_headers(&call.head.headers)?;
 
-    // The port counts the body's length once, so only its parsed copy may stay.
+    // The port accounts for the body's size only once, so keep only the parsed copy.
     let mut fields = json_body::object(&body)?;
     drop(body);
     check_idempotency(&call.head.headers, &fields)?;
@@ -58,7 +59,8 @@ fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Libraries resend a request that has `Idempotency-Key`, and only a requirement keeps it from writing twice.
+/// Rejects a writing transaction that has an `Idempotency-Key` header but no requirement. Libraries retry requests with
+/// that header, and only a requirement prevents the transaction from being applied twice.
 fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
     let has = |list: &str| fields.get(list).and_then(Value::as_array).is_some_and(|steps| !steps.is_empty());
     let writes = ["put", "delete", "increment", "publish"].into_iter().any(has);
@@ -71,8 +73,9 @@ fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result
     Ok(())
 }
 
-/// Converts numbers in `revision` and `by` to the decimal strings of the socket protocol, because the other HTTP routes
-/// return integers. A float keeps its point or exponent, so it is rejected later instead of being rounded.
+/// Converts numbers in `revision` and `by` to the decimal strings that the socket protocol expects. Numbers are
+/// accepted because the other HTTP routes return integers. A float keeps its point or exponent, so it is rejected later
+/// instead of being rounded.
 fn quote_numbers(fields: &mut Map<String, Value>) {
     for (list, name) in [("require", "revision"), ("increment", "by")] {
         let steps = fields.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
@@ -95,7 +98,8 @@ fn topic(client: &Client, step: &mut Params) -> failure::Result<Topic> {
     }
 }
 
-/// An unmet requirement gets the status of an unmet `If-Match`, and names its key.
+/// Converts a transaction's error to an HTTP error. A failed requirement gets the same status as a failed `If-Match`,
+/// and names its key.
 fn problem(error: kv_client::Error) -> Problem {
     match (error.kind(), error.key()) {
         (kv_client::ErrorKind::Conflict, Some(key)) => {

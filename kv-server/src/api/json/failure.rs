@@ -1,4 +1,4 @@
-//! The errors of calls and streams.
+//! Errors of JSON calls and streams.
 
 use std::time::Duration;
 
@@ -7,36 +7,36 @@ use serde_json::Value;
 
 use super::object::Object;
 
-// The codes of JSON-RPC.
+// JSON-RPC error codes.
 pub(crate) const PARSE_ERROR: i32 = -32700;
 pub(crate) const INVALID_REQUEST: i32 = -32600;
 pub(crate) const METHOD_NOT_FOUND: i32 = -32601;
 const INVALID_PARAMS: i32 = -32602;
 const SERVER_ERROR: i32 = -32000;
 
-/// The advised pause at a limit whose end the server can't foresee.
+/// The retry delay suggested for an overload when the server can't predict how long it will last.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const QUOTED_BYTES_MAX: usize = 128;
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
-/// An error, as a socket gets it.
+/// An error to report to a WebSocket client as a JSON-RPC error object.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
     pub(crate) message: String,
-    /// Whether the message comes from the cluster's client.
+    /// Whether the error came from the client library that talks to the cluster, as opposed to this server itself.
     pub(crate) is_from_cluster: bool,
     code: i32,
     pub(crate) outcome: Outcome,
     retry_after: Option<Duration>,
-    /// The revision that a condition has met, and the key of that condition in a transaction.
+    /// The key's actual revision if a condition failed. In a transaction, `key` identifies that key.
     current: Option<u64>,
     key: Option<Box<[u8]>>,
 }
 
 impl Failure {
-    /// The failure of a call that took no effect.
+    /// Creates an error for a call that had no effect.
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         let code = if kind == ErrorKind::Invalid { INVALID_PARAMS } else { SERVER_ERROR };
         let outcome = Outcome::NotApplied;
@@ -80,7 +80,7 @@ impl Failure {
         Self { retry_after: Some(pause), ..self }
     }
 
-    /// The error object of JSON-RPC.
+    /// Converts the error to a JSON-RPC error object.
     pub(crate) fn json(&self) -> Value {
         let retry_after = self.retry_after.filter(|_| self.outcome == Outcome::NotApplied);
         let data = Object::default()
@@ -107,7 +107,7 @@ impl From<kv_client::Error> for Failure {
     }
 }
 
-/// The beginning of a user's text, escaped for a message or a log.
+/// Truncates, escapes and quotes user input for an error message or a log line.
 pub(crate) fn quoted(text: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&text[..text.len().min(QUOTED_BYTES_MAX)]))
 }

@@ -1,4 +1,4 @@
-//! The JSON of calls over sockets, in which HTTP takes its transactions too. This folder only reads and writes text.
+//! The JSON format of WebSocket calls, which HTTP also uses for transactions. This module only parses and serializes.
 
 pub(crate) mod failure;
 pub(crate) mod object;

@@ -1,4 +1,4 @@
-//! Writes the objects of answers and events.
+//! Builds the JSON objects of responses and events.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use kv_client::{
@@ -9,7 +9,7 @@ use kv_client::{
 };
 use serde_json::{Map, Value};
 
-/// A JSON object under construction.
+/// A builder for a JSON object.
 #[derive(Default)]
 pub(crate) struct Object(Map<String, Value>);
 
@@ -26,12 +26,14 @@ impl Object {
         }
     }
 
-    /// Adds a number as a string, because JavaScript rounds numbers beyond 53 bits.
+    /// Adds a number as a decimal string, because JavaScript rounds numbers beyond 53 bits.
     pub(crate) fn decimal(self, name: &str, number: u64) -> Self {
         self.with(name, number.to_string())
     }
 
-    /// Adds bytes as text, or as base64 under the name with `64`. Control characters would grow sixfold as text.
+    /// Adds bytes as a string if they are plain text, and otherwise as base64 in a field whose name has the suffix
+    /// `64`. Control characters don't count as plain text (except for whitespace), because escaping would expand them
+    /// sixfold.
     pub(crate) fn bytes(self, name: &str, bytes: Option<&[u8]>) -> Self {
         let Some(bytes) = bytes else { return self };
         let is_plain = bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());

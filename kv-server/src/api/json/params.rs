@@ -1,7 +1,8 @@
-//! Reads the parameters of a call.
+//! Parses the parameters of a JSON call.
 //!
-//! Invariant: no parameter is ignored. Each reader removes its parameter, and [`Params::finish`] refuses the rest.
-//! `null` has no parameter's type, so a condition that a program has failed to compute never counts as absent.
+//! Invariant: no parameter is ignored. Each accessor removes its parameter, and [`Params::finish`] rejects any that
+//! remain. `null` is not a valid value for any parameter, so a condition that a program failed to compute is never
+//! treated as absent.
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::failure::{Failure, Result, quoted};
 
-/// The parameters that nobody has read yet.
+/// The parameters of a JSON call that haven't been consumed yet.
 #[derive(Clone)]
 pub(crate) struct Params(Map<String, Value>);
 
@@ -20,7 +21,7 @@ impl Params {
         Self(fields)
     }
 
-    /// Reads a value of any type.
+    /// Takes a required parameter of any JSON type.
     pub(crate) fn required(&mut self, name: &str) -> Result<Value> {
         self.0.remove(name).ok_or_else(|| missing(name))
     }
@@ -41,7 +42,7 @@ impl Params {
         self.text(name)?.ok_or_else(|| missing(name))
     }
 
-    /// Reads a string with a parser whose errors say what to write.
+    /// Takes an optional string parameter and parses it with `parse`, whose error message should say what is expected.
     pub(crate) fn parsed<T>(
         &mut self,
         name: &str,
@@ -54,12 +55,13 @@ impl Params {
         }
     }
 
-    /// Reads a revision or an offset.
+    /// Takes an optional `u64` parameter that is given as a decimal string, such as a revision or an offset.
     pub(crate) fn decimal(&mut self, name: &str) -> Result<Option<u64>> {
         self.parsed(name, |text| text.parse().map_err(|_| r#"write a whole number from 0, as in "17""#.to_owned()))
     }
 
-    /// Reads text under the name, or base64 under the name with `64`.
+    /// Takes an optional bytes parameter, given either as text under `name`, or as base64 under `name` with the suffix
+    /// `64`.
     pub(crate) fn bytes(&mut self, name: &str) -> Result<Option<Bytes>> {
         let name64 = format!("{name}64");
         match (self.text(name)?, self.text(&name64)?) {
@@ -89,7 +91,7 @@ impl Params {
         }
     }
 
-    /// Reads an object. An absent one is empty.
+    /// Takes a parameter that is a JSON object. An absent parameter is treated as an empty object.
     pub(crate) fn object(&mut self, name: &str) -> Result<Self> {
         match self.0.remove(name) {
             None => Ok(Self(Map::new())),

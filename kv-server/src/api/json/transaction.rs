@@ -1,4 +1,5 @@
-//! Reads a transaction, and writes its result. A single call on a key has the same fields as the step of its name.
+//! Parses a JSON transaction and serializes its result. A standalone call on a key has the same fields as the
+//! transaction step of the same name.
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use super::{
     params::{Params, missing, mutually_exclusive},
 };
 
-/// Adds one step to a transaction.
+/// A function that parses one step and adds it to a transaction.
 type AddStep<'a> = &'a dyn Fn(Transaction, &mut Params) -> Result<Transaction>;
 
-/// Reads the lists of steps. `topic` reads the topic of a publish, and a message without a key gets `default_key`.
+/// Parses a transaction from its lists of steps. `topic` resolves the topic of a publish step, and a message without a
+/// key gets `default_key`.
 pub(crate) fn read(
     params: &mut Params,
     topic: &dyn Fn(&mut Params) -> Result<Topic>,
@@ -28,7 +30,7 @@ pub(crate) fn read(
         Ok(transaction.publish_with_key(&topic, key, step.required_bytes("value")?))
     };
 
-    // This order is that of the revisions in the answer.
+    // The revisions in the response follow this order.
     let lists: [(&str, AddStep<'_>); 6] = [
         ("require", &require),
         ("get", &|transaction, step| Ok(transaction.get(key(step)?))),
@@ -52,7 +54,8 @@ pub(crate) fn read(
     Ok(transaction)
 }
 
-/// The client checks keys too, but its error can't say which step is wrong.
+/// Takes and validates a step's `key`. The client library also validates keys, but its error can't say which step is
+/// wrong.
 fn key(step: &mut Params) -> Result<Bytes> {
     let key = step.required_bytes("key")?;
     Key::new(key.clone()).map_err(|error| Failure::invalid(format!("`key` is not valid: {}", error.message())))?;
@@ -74,7 +77,7 @@ fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
     })
 }
 
-/// The time to live that a put gives its key.
+/// The TTL that a put sets on its key: none, a new one, or the existing one.
 pub(crate) enum Lifetime {
     Forever,
     For(Duration),

@@ -1,4 +1,4 @@
-//! `kv-server new-administrator` asks a running node on this machine for a new administrator.
+//! `kv-server new-administrator`, which creates an administrator through a node running on this machine.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -8,15 +8,15 @@ use crate::output::{print_error, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewAdministrator {
-    /// The data directory of the node.
+    /// The data directory of a running node.
     #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// The administrator's name. A user of this name is replaced.
+    /// The administrator's name. An existing user with this name is replaced.
     #[arg(long, default_value = "admin")]
     name: String,
 }
 
-/// Prints only the token on the standard output, so that a pipe can take it.
+/// Creates the administrator. Only the token is printed to stdout, so that it can be piped to another program.
 pub(crate) fn run(wanted: &NewAdministrator) -> Result<ExitCode, Failure> {
     let (token, unconfirmed) = new_administrator(&wanted.data, &wanted.name)?;
     print_error(format_args!(

@@ -1,4 +1,4 @@
-//! `kv-server certificates` makes an authority, and certificates for nodes and users.
+//! `kv-server certificates`, which creates a certificate authority and issues certificates for nodes and users.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -13,19 +13,20 @@ use crate::output::print_line;
 
 #[derive(Debug, Args)]
 pub(crate) struct Certificates {
-    /// The directory of the certificate authority and of the new files.
+    /// The directory that holds the certificate authority, and receives the new files.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// Make or renew the certificate of the node on this host. Give it once for each node. If a node has several names or
-    /// IP addresses, separate them by commas. Nodes that share a certificate can have a wildcard: *.kv.example.
+    /// Create or renew the certificate for the node on this host. Repeat the option for each node. If a node has
+    /// several names or IP addresses, separate them with commas. Nodes that share a certificate can use a wildcard:
+    /// *.kv.example.
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
-    /// Make or renew the certificate of this user. A new authority also makes one for `admin`.
+    /// Create or renew the certificate for this user. A new certificate authority also issues one for `admin`.
     #[arg(long = "user", value_name = "NAME")]
     users: Vec<String>,
 }
 
-/// Checks all names, then writes the files and lists them.
+/// Validates all host and user names, then issues the certificates and prints their paths.
 pub(crate) fn run(Certificates { directory, hosts, mut users }: Certificates) -> Result<ExitCode, Failure> {
     if hosts.is_empty() && users.is_empty() {
         return Err(Failure::new(

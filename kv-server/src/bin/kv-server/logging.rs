@@ -1,4 +1,4 @@
-//! Sets up the logger of the process.
+//! Sets up logging for the process.
 
 use std::io::IsTerminal;
 
@@ -8,7 +8,7 @@ use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util
 
 use crate::output;
 
-/// The modules that log, by their paths in release 0.1.1 and today.
+/// The logging modules that have moved, as pairs of their path in release 0.1.1 and their current path.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "shared::security"),
     ("audit", "telemetry::audit"),
@@ -40,11 +40,12 @@ const MOVED_MODULES: &[(&str, &str)] = &[
     ("tls", "net::tls"),
 ];
 
-/// Adds today's path to a filter for each module that it names by an old one. The filter's own words come last, and win.
+/// Extends a log filter so that directives for old module paths also apply to the modules' current paths. The original
+/// directives come last, so they take precedence.
 fn with_moved_modules(filter: &str) -> String {
     let mut named: Vec<_> =
         filter.split(',').filter_map(|word| word.trim().strip_prefix("kv_server::")?.rsplit_once('=')).collect();
-    // Of two words for one module, the one with the longer path decides.
+    // If two directives match the same module, the one with the longer path wins.
     named.sort_by_key(|(path, _)| path.len());
     let added = named.into_iter().flat_map(|(path, level)| {
         let moved = MOVED_MODULES.iter().filter(move |(old, _)| old.starts_with(path));
@@ -53,14 +54,14 @@ fn with_moved_modules(filter: &str) -> String {
     added.collect::<String>() + filter
 }
 
-/// Whether a word of the filter is a level, or sets a level for a target or a span.
+/// Checks whether one item of a log filter is a level, or sets a level for a target or span.
 fn is_directive(word: &str) -> bool {
     let is_level =
         |level: &str| ["off", "error", "warn", "info", "debug", "trace"].contains(&level.to_lowercase().as_str());
     word.rsplit_once('=').map_or_else(|| is_level(word), |(name, level)| !name.is_empty() && is_level(level))
 }
 
-/// Starts to log to stderr: as text if that is a terminal, else as JSON.
+/// Starts logging to stderr, as text if stderr is a terminal and otherwise as JSON.
 pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     let mistake = |what: &str| {
         let message = format!(
@@ -69,7 +70,7 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
         );
         Failure::new(Trouble::Configuration, message)
     };
-    // The filter takes any other word for the name of a module, and nothing would be logged.
+    // `EnvFilter` would treat any other word as a module name, and nothing would be logged.
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
         return Err(mistake(&format!("`{word}` is no level")));
     }
@@ -86,16 +87,17 @@ pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     Ok(Logger { flag_filter, handle })
 }
 
-/// The logger of the process.
+/// A handle for changing the process's log filter at runtime.
 #[derive(Clone)]
 pub(crate) struct Logger {
-    /// The filter of `--log-level`.
+    /// The filter from `--log-level`, which applies while the cluster setting is unset.
     flag_filter: String,
     handle: reload::Handle<EnvFilter, Registry>,
 }
 
 impl Logger {
-    /// Follows the cluster's setting for as long as this node runs.
+    /// Spawns a task that keeps the log filter in sync with the cluster's `log-level` setting for as long as `server`
+    /// runs.
     pub(crate) fn follow(&self, server: &Server) {
         let Self { flag_filter, handle } = self.clone();
         let mut levels = server.log_levels();
@@ -103,7 +105,8 @@ impl Logger {
         tokio::spawn(async move {
             while let Some(level) = levels.next().await {
                 let filter = match level {
-                    // The libraries would log each frame, on all nodes at once.
+                    // Limit debug logging to kv's crates. The libraries would log every frame, on all nodes at the same
+                    // time.
                     Some("debug") => "info,kv_server=debug,kv_client=debug",
                     level => level.unwrap_or(&flag_filter),
                 };

@@ -1,9 +1,9 @@
-//! `kv-server` runs one node of a cluster (`serve`) or a whole cluster to try things out (`playground`), and gets a cluster
-//! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`)
+//! The `kv-server` binary. It runs one node of a cluster (`serve`) or a whole cluster for experiments (`playground`),
+//! and recovers a cluster that lost a majority of its nodes (`recover`). It also creates certificates (`certificates`)
 //! and administrators (`new-administrator`), and serves WebSockets (`sockets`).
 //!
-//! Everything that is global to the process is set up here: the allocator, the logger, signals, the limit of open
-//! files, the exit code.
+//! All process-wide state is set up here: the allocator, the logger, signal handling, the open file limit and the exit
+//! code.
 
 mod administrator;
 mod certificates;
@@ -29,8 +29,9 @@ use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
 
-/// Under sustained writes glibc's heap fragments, and its allocator then takes four times as much CPU as this one.
-#[cfg(not(test))] // The tests count allocations with an allocator of their own.
+/// The global allocator. Under sustained writes glibc's heap fragments, and its allocator then uses four times as much
+/// CPU as mimalloc.
+#[cfg(not(test))] // The tests use their own allocator to count allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -46,7 +47,7 @@ fn main() -> ExitCode {
 
     let _last = match output::init() {
         Ok(last) => last,
-        // Without output there is no way to report the error.
+        // Without working output, there is no way to report the error.
         Err(_) => return ExitCode::from(Trouble::Internal.exit_code()),
     };
 

@@ -1,14 +1,14 @@
-//! Output of the process: its log, and the few lines that it prints.
+//! Non-blocking output for the process: its log, and the few other lines that it prints.
 //!
-//! Invariant: a slow, stalled or missing reader neither delays a node nor ends it. The program writes everything
-//! through this module, since `println!` blocks if a pipe is full and panics if it is closed.
+//! Invariant: a slow, stalled or missing reader never delays or terminates a node. All output goes through this module,
+//! because `println!` blocks if a pipe is full and panics if it is closed.
 //!
-//! Stdout and stderr each have a queue and a thread that writes it. Lines are lost when a queue is full or can't be
-//! written. They are counted, and as soon as the log can be written again, it says how many lines are missing in that
-//! place.
+//! Stdout and stderr each have a queue and a writer thread. Lines are dropped if the queue is full or a write fails.
+//! Dropped lines are counted, and as soon as the log is writable again, it reports how many lines are missing at that
+//! point.
 //!
-//! `tracing-appender` has a similar writer. It limits lines instead of bytes, drops the last message of a process like
-//! any other, does not count lines that could not be written, and uses `println!` if its reader has stalled at the end.
+//! `tracing-appender` has a similar writer, but it limits lines instead of bytes, may drop a process's final message
+//! like any other, doesn't count failed writes, and uses `println!` if its reader is stalled at exit.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -30,32 +30,32 @@ use tokio::sync::Notify;
 
 use crate::tokens;
 
-/// Limit of bytes that wait for the reader of a stream. Above it lines of the log are lost.
+/// Maximum number of bytes queued for stdout or stderr. Log lines that don't fit are dropped.
 const QUEUE_BYTES_MAX: usize = 1024 * 1024;
-/// Additional room for lines that are not part of the log, above all the last message of the process.
+/// Extra queue capacity in bytes for lines that aren't log lines, most importantly the process's final message.
 const PRINTED_BYTES_MAX: usize = 64 * 1024;
-/// How long the process waits at its end until its output is read.
+/// Maximum time that the process waits on exit for its queued output to be written.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
-/// Longest pause between attempts to write to a non-blocking stream that is full.
+/// Maximum backoff between attempts to write to a full non-blocking stream.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 static STDOUT: OutputQueue = OutputQueue::new();
 static STDERR: OutputQueue = OutputQueue::new();
 
 thread_local! {
-    /// On the thread that writes the log: lines that this module logs itself. They are written in place and not at the
-    /// end of the queue.
+    /// Collects the lines that this module itself logs on a writer thread, so that they are written at the current
+    /// position instead of at the end of the queue.
     static OWN_LINES: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
 
-    /// The lines that this thread has printed within [`captured`].
+    /// Collects the lines that this thread prints inside [`captured`].
     static CAPTURED: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Starts the writing threads. Dropping the result at the end of the process waits a moment until the remaining output
-/// is written.
+/// Starts the writer threads for stdout and stderr. Drop the returned guard at exit to wait briefly for the remaining
+/// output to be written.
 ///
 /// # Errors
-/// If a thread can't be started or a stream can't be used.
+/// Fails if a thread can't be spawned or a stream is unusable.
 pub(crate) fn init() -> io::Result<FlushOnExit> {
     block_output_signals()?;
     let stdout = io::stdout().as_fd().try_clone_to_owned()?;
@@ -76,9 +76,9 @@ pub(crate) fn init() -> io::Result<FlushOnExit> {
     Ok(FlushOnExit)
 }
 
-/// Blocks the signals by which a write can stop or end the process, on this thread and those that it starts. SIGTTOU is
-/// sent if a process in the background writes to a terminal with `stty tostop`, SIGXFSZ if a file reaches the limit of
-/// `ulimit -f`. While they are blocked, such writes succeed or fail like any other.
+/// Blocks the signals through which a write could stop or kill the process, on this thread and the threads that it
+/// spawns. SIGTTOU is sent when a background process writes to a terminal with `stty tostop`, and SIGXFSZ when a file
+/// reaches the `ulimit -f` limit. With these signals blocked, such writes succeed or fail like any other.
 fn block_output_signals() -> io::Result<()> {
     #[cfg(unix)]
     {
@@ -89,12 +89,12 @@ fn block_output_signals() -> io::Result<()> {
     Ok(())
 }
 
-/// Prints a line to stdout.
+/// Queues a line for stdout, without blocking.
 pub(crate) fn print_line(line: impl Display) {
     print(&STDOUT, format!("{line}\n").as_bytes());
 }
 
-/// Prints a line to stderr that is not part of the log. It shows no token, and nothing that a terminal would obey.
+/// Queues a line for stderr, outside the log. Tokens are redacted and terminal control characters are escaped.
 pub(crate) fn print_error(line: impl Display) {
     print(&STDERR, &tokens::redact(shown_lines(&format!("{line}\n")).as_bytes()));
 }
@@ -106,14 +106,15 @@ fn print(outlet: &OutputQueue, line: &[u8]) {
     });
 }
 
-/// Runs a future on this thread. Returns its result with the lines that it has printed, which reach no stream.
+/// Runs a future on this thread, capturing the lines that it prints instead of writing them. Returns the future's
+/// result and the captured text.
 pub(crate) async fn captured<T>(future: impl Future<Output = T>) -> (T, String) {
     CAPTURED.set(Some(String::new()));
     let result = future.await;
     (result, CAPTURED.take().unwrap_or_default())
 }
 
-/// Waits until all output so far is written or lost.
+/// Waits until all output queued so far has been written or dropped.
 pub(crate) async fn flushed() {
     for outlet in [&STDOUT, &STDERR] {
         loop {
@@ -126,7 +127,7 @@ pub(crate) async fn flushed() {
     }
 }
 
-/// Held as long as the process runs.
+/// A guard to hold for the life of the process. Dropping it waits briefly for queued output to be written.
 pub(crate) struct FlushOnExit;
 
 impl Drop for FlushOnExit {
@@ -135,13 +136,13 @@ impl Drop for FlushOnExit {
         for outlet in [&STDOUT, &STDERR] {
             let left = until.saturating_duration_since(Instant::now());
             let waits = outlet.flushed.wait_timeout_while(outlet.lock(), left, |waiting| !waiting.is_written());
-            // At this point it does not matter any more whether somebody has read it.
+            // The process is exiting, so it doesn't matter whether the wait timed out.
             drop(waits);
         }
     }
 }
 
-/// Writer of the log. Each call of `write` contains whole lines.
+/// The `tracing` writer, which queues log lines for stderr. Each call to `write` must contain whole lines.
 pub(crate) struct Log;
 
 impl Write for Log {
@@ -158,7 +159,7 @@ impl Write for Log {
     }
 }
 
-/// The sending side of an output stream.
+/// A bounded queue of lines waiting to be written to stdout or stderr.
 struct OutputQueue {
     waiting: Mutex<QueueState>,
     line_queued: Condvar,
@@ -169,7 +170,7 @@ struct OutputQueue {
 struct QueueState {
     lines: VecDeque<Line>,
     bytes: usize,
-    /// Lines lost since the last one in the queue.
+    /// Number of lines dropped since the last line was queued.
     lost: u64,
     is_writing: bool,
 }
@@ -182,7 +183,7 @@ impl QueueState {
 
 struct Line {
     text: Vec<u8>,
-    /// Lines lost before this one.
+    /// Number of lines that were dropped immediately before this line.
     lost: u64,
 }
 
@@ -201,7 +202,7 @@ impl OutputQueue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a line if there is room, or if the queue is empty.
+    /// Queues a line if it fits or the queue is empty. Otherwise drops the line and counts it as lost.
     fn push(&self, text: &[u8], extra_capacity: usize) {
         let mut waiting = self.lock();
         if !waiting.lines.is_empty() && waiting.bytes + text.len() > QUEUE_BYTES_MAX + extra_capacity {
@@ -215,7 +216,8 @@ impl OutputQueue {
         self.line_queued.notify_one();
     }
 
-    /// Waits for a line, or for the count of lost ones.
+    /// Blocks until there is a line to write. If there are only dropped lines to report, returns an empty line with
+    /// their count.
     fn next(&self) -> Line {
         let mut waiting = self.lock();
         waiting.is_writing = false;
@@ -233,14 +235,14 @@ impl OutputQueue {
     }
 }
 
-/// The writing side, on a thread that may block.
+/// Writes the lines of an output queue to its stream. Runs on a dedicated thread, which may block.
 struct Writer<W> {
     outlet: &'static OutputQueue,
     name: &'static str,
     stream: W,
-    /// Whether the last line was cut off.
+    /// Whether the last line was only partly written.
     is_torn: bool,
-    /// Lost lines that the log has not reported yet.
+    /// Number of dropped lines that haven't been reported in the log yet.
     unreported_lost: u64,
 }
 
@@ -273,7 +275,7 @@ impl<W: Write> Writer<W> {
         }
     }
 
-    /// The log's own message about the lines that are missing here.
+    /// Renders the log warning that reports how many lines were dropped at this point.
     fn own_lines(&self) -> Vec<u8> {
         OWN_LINES.set(Some(Vec::new()));
         tracing::warn!(
@@ -284,7 +286,7 @@ impl<W: Write> Writer<W> {
         OWN_LINES.take().unwrap_or_default()
     }
 
-    /// Writes everything, or returns how much could be written.
+    /// Writes all of `text`. On failure, returns the number of bytes that were written.
     fn write_all(&mut self, text: &[u8]) -> Result<(), usize> {
         let mut flushed = 0;
         let mut backoff = Duration::from_millis(1);
@@ -312,11 +314,11 @@ impl<W: Write> Writer<W> {
 mod tests {
     use super::*;
 
-    /// A stream that accepts, refuses or cuts off data, as the test requires.
+    /// A mock output stream that can accept, reject or truncate writes.
     #[derive(Default)]
     struct Stream {
         taken: Vec<u8>,
-        /// Bytes that are still accepted.
+        /// Number of bytes that the stream accepts before writes fail. `None` means no limit.
         capacity: Option<usize>,
         would_block: usize,
     }
@@ -351,7 +353,7 @@ mod tests {
             self.outlet.push(line.as_bytes(), 0);
         }
 
-        /// Writes all waiting lines.
+        /// Writes all queued lines to the mock stream.
         fn catch_up(&mut self) {
             let has_more = |waiting: &QueueState| !waiting.lines.is_empty() || waiting.lost > 0;
             while has_more(&self.outlet.lock()) {
@@ -365,7 +367,7 @@ mod tests {
         }
     }
 
-    /// Runs a test with a log like that of the process.
+    /// Runs a test with a JSON log subscriber like the one that the real process uses.
     fn logged(test: impl FnOnce()) {
         let log = tracing_subscriber::fmt().json().flatten_event(true).with_writer(|| Log).finish();
         tracing::subscriber::with_default(log, test);
@@ -385,7 +387,7 @@ mod tests {
             assert!(lines[4].contains("\"lines\":3"), "{}", lines[4]);
             assert!(lines[4].starts_with("{\"timestamp\""), "{}", lines[4]);
             assert_eq!(lines[5], "the last sentence");
-            // A line above the limit is accepted if the queue is empty.
+            // A line larger than the limit is accepted if the queue is empty.
             writer.print_line(&"y".repeat(2 * QUEUE_BYTES_MAX));
             writer.print_line("z");
             writer.catch_up();

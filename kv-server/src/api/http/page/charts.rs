@@ -1,16 +1,17 @@
-//! The geometry of the ring and of the curves.
+//! SVG geometry for the web UI's hash ring diagram and line charts.
 
 use std::{f64::consts::TAU, ops::RangeInclusive};
 
 use kv_core::types::{NodeId, ShardId};
 
-/// With more shards the ring shows no leaders, and each degree has the state of its worst shard.
+/// Maximum number of shards that the ring diagram draws individually. With more shards it shows no leaders, and colours
+/// each degree by the worst shard in it.
 const ARCS_MAX: usize = 96;
 const DEGREES: usize = 360;
-/// Points of a curve.
+/// Maximum number of data points in a line chart.
 pub(super) const POINTS_MAX: usize = 60;
 
-/// How a shard is, from well to ill.
+/// The health of a shard, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
     Whole,
@@ -22,7 +23,7 @@ pub(super) enum State {
 impl State {
     pub(super) const ALL: [Self; 4] = [Self::Whole, Self::Changing, Self::Degraded, Self::Unserved];
 
-    /// The class of its colour.
+    /// Returns the CSS class that sets this state's colour.
     pub(super) fn class(self) -> &'static str {
         ["ok", "busy", "warning", "critical"][self as usize]
     }
@@ -32,13 +33,13 @@ impl State {
     }
 }
 
-/// A piece of the ring, which has the radius 100 around the origin.
+/// A segment of the hash ring diagram. The ring has radius 100 and is centred on the origin.
 #[derive(Debug, PartialEq)]
 pub(super) struct RingSegment {
-    /// Its ends, in turns clockwise from the top.
+    /// The segment's start and end angles, as fractions of a full circle, clockwise from the top.
     turns: (f64, f64),
     pub(super) state: State,
-    /// Its shard with its leader, if the ring has room for single shards.
+    /// The segment's shard and that shard's leader. `None` if there are too many shards to draw individually.
     pub(super) shard: Option<(ShardId, Option<NodeId>)>,
 }
 
@@ -48,7 +49,8 @@ impl RingSegment {
         Self { turns: (turns(*arc.start()), turns(*arc.end())), state, shard: Some((shard, leader)) }
     }
 
-    /// The `d` of its middle line. It has two halves, because one arc of SVG can't close a circle.
+    /// Returns the SVG path (the `d` attribute) of the segment's centre line. It consists of two halves, because a
+    /// single SVG arc can't form a full circle.
     pub(super) fn path(&self, radius: f64) -> String {
         let (first, last) = self.turns;
         let gap = if self.shard.is_some() { ((last - first) / 8.0).min(0.0015) } else { 0.0 };
@@ -56,7 +58,7 @@ impl RingSegment {
         format!("M{from}A{radius} {radius} 0 0 1 {middle}A{radius} {radius} 0 0 1 {to}")
     }
 
-    /// The place of its label, if one fits.
+    /// Returns the coordinates of the segment's label, or `None` if the segment is too small for one.
     pub(super) fn label(&self, radius: f64) -> Option<String> {
         (self.turns.1 - self.turns.0 > 0.025).then(|| point(self.turns.0.midpoint(self.turns.1), radius))
     }
@@ -66,7 +68,7 @@ fn point(turns: f64, radius: f64) -> String {
     format!("{:.2} {:.2}", radius * (turns * TAU).sin(), -radius * (turns * TAU).cos())
 }
 
-/// The pieces to draw for these shards.
+/// Returns the ring segments to draw: one per shard, or merged by state if there are too many shards.
 pub(super) fn ring(shards: Vec<RingSegment>) -> Vec<RingSegment> {
     if shards.len() <= ARCS_MAX {
         return shards;
@@ -85,7 +87,8 @@ pub(super) fn ring(shards: Vec<RingSegment>) -> Vec<RingSegment> {
     runs.collect()
 }
 
-/// The `points` of a curve in a box of 60 by 20, from zero at the bottom. The first value is at the right.
+/// Returns the SVG `points` of a line chart in a 60 by 20 box, with zero at the bottom. The first value is drawn at the
+/// right edge.
 pub(super) fn curve(values: impl Iterator<Item = f64> + Clone) -> String {
     let most = values.clone().fold(f64::MIN_POSITIVE, f64::max);
     let points = values.zip((1..=POINTS_MAX).rev()).map(|(value, x)| format!("{x},{:.1} ", 19.0 - 18.0 * value / most));

@@ -1,4 +1,5 @@
-//! The recent events as this node has seen them. It notes them while no page is open too, since people come after the trouble.
+//! Recent cluster events as seen by this node, for the web UI. Events are recorded even while the UI is closed, because
+//! people usually open it after something went wrong.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -16,14 +17,14 @@ use crate::{
     support::{clock, locks::lock},
 };
 
-/// Events that are kept. A further one replaces the oldest.
+/// Maximum number of events in the journal. When it is full, a new event evicts the oldest.
 const EVENTS_MAX: usize = 12;
 
-/// Events with their seconds since 1970, the newest first.
+/// Recent cluster events with their Unix timestamps in seconds, newest first.
 #[derive(Default)]
 pub(super) struct Journal(Mutex<VecDeque<(u64, String)>>);
 
-/// The peers that answer this node.
+/// Returns the peers that this node is currently connected to.
 pub(super) fn reachable_peers(shared: &Shared) -> BTreeSet<NodeId> {
     let map = shared.view.map();
     let nodes = map.iter().flat_map(|map| &map.map().nodes).map(|node| node.node);
@@ -66,7 +67,8 @@ impl Journal {
     }
 }
 
-/// The changes of members and shards. Single moves would push all else out.
+/// Describes the membership changes and shard splits between two shard maps. Replica moves are left out, because they
+/// would crowd out all other events.
 fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
     let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
     let mut events: Vec<_> = joined.map(|node| format!("node {} has joined", node.node)).collect();

@@ -1,15 +1,17 @@
-//! The page that shows the cluster. Its templates, styles and scripts are in the package's `templates/`.
+//! The web UI. Its templates, styles and scripts are in the package's `templates/` directory.
 //!
-//! The files hold no data, so anybody gets them. The script then opens one stream of events, with the user's token, and each
-//! event has the HTML of its screen. Keys come from `/v1/`, as for any other caller.
+//! The static files contain no data, so they are served to anyone. The script then opens one event stream with the
+//! user's token, and each event carries the HTML of the current screen. Keys are fetched from `/v1/`, as by any other
+//! client.
 //!
-//! * [`poller`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
-//! * [`screens`] renders it for one user, with the [`charts`], the node's [`journal`] and the user's [`topics`].
+//! * [`poller`] polls all nodes for their status while the UI is open, and builds one [`view`] that all browser tabs
+//!   share.
+//! * [`screens`] renders the view for one user, with the [`charts`], the node's [`journal`] and the user's [`topics`].
 //!
-//! The token stays in the tab's memory, and nothing is loaded from other hosts. The editor saves a key only if that key
-//! is unchanged, and keeps the key's deadline.
+//! The token stays in the tab's memory, and nothing is loaded from other hosts. The editor saves a key only if it
+//! hasn't changed in the meantime, and preserves its TTL.
 //!
-//! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
+//! Invariant: text reaches the browser only through a template, which escapes it, or as `textContent`.
 
 mod charts;
 mod journal;
@@ -48,7 +50,8 @@ use crate::{
     shared::Shared,
 };
 
-/// Longest silence of a stream. By it the script tells a lost node from a quiet cluster.
+/// Maximum time between two events on the web UI's stream. The keepalives let the script distinguish a lost node from a
+/// quiet cluster.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 const SECURITY_HEADERS: [(&str, &str); 4] = [
@@ -62,7 +65,7 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
-/// Type and text of the [`PAGE_FILES`] behind the first.
+/// The content type and contents of each of the [`PAGE_FILES`] except the first, which is rendered from a template.
 const FILES: [(&str, &str); PAGE_FILES.len() - 1] = [
     ("text/css", include_str!("../../../../templates/page.css")),
     ("text/javascript", include_str!("../../../../templates/page.js")),
@@ -77,7 +80,7 @@ struct Frame<'a> {
     needs_token: bool,
 }
 
-/// The page of a node.
+/// The web UI served by this node.
 pub(super) struct Page {
     shared: Arc<Shared>,
     sites: Sites,
@@ -85,7 +88,7 @@ pub(super) struct Page {
     journal: Arc<Journal>,
 }
 
-/// The route of a node without a page.
+/// Returns the routes for a node whose web UI is disabled: a 404 at `/` that explains how to enable it.
 pub(super) fn disabled_routes() -> Router {
     Router::new().route("/", get((StatusCode::NOT_FOUND, "this node serves no page; start it with --ui\n")))
 }
@@ -94,7 +97,7 @@ impl Page {
     pub(super) fn start(sites: &Sites, shared: &Arc<Shared>) -> Arc<Self> {
         let poller = Arc::<StatusPoller>::default();
         let journal = Arc::<Journal>::default();
-        // The node can serve without these tasks.
+        // These tasks are detached, because the node can serve without them.
         tokio::spawn(Arc::clone(&poller).run(Arc::clone(shared)));
         tokio::spawn(Arc::clone(&journal).run(Arc::clone(shared)));
         Arc::new(Self { shared: Arc::clone(shared), sites: sites.clone(), poller, journal })
@@ -108,7 +111,8 @@ impl Page {
         router
     }
 
-    /// Streams a screen until the node stops or the user loses a right. A viewer that lags skips views.
+    /// Streams updates of a screen as server-sent events, until the node shuts down or the user loses a permission. A
+    /// slow client skips updates.
     pub(super) fn events(self: &Arc<Self>, call: Call<'_>) -> Result<Response, Problem> {
         let wanted = ScreenRequest::parse(&call.query)?;
         let shared = Arc::clone(&self.shared);

@@ -1,7 +1,7 @@
-//! Asks all nodes for their status, but only while a page is open. No leader takes part.
+//! Polls all nodes for their status, but only while the web UI is open. Polling doesn't depend on any leader.
 //!
-//! A poll costs time for each replica of the cluster, so a large cluster is asked less often. A peer that goes or comes
-//! brings a few quick polls at any size.
+//! The cost of a poll grows with the number of replicas, so a large cluster is polled less often. Whatever the
+//! cluster's size, a peer that connects or disconnects triggers a few quick polls.
 
 use std::{
     collections::BTreeMap,
@@ -35,17 +35,20 @@ use super::{
 };
 use crate::{admin::status, convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
 
-/// The time from one poll to the next, at least and for each replica.
+/// Minimum interval between two status polls. In a large cluster, the interval is `PERIOD_PER_REPLICA` times the number
+/// of replicas.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
-/// Quick polls after a peer has gone or come. The elections are over by then.
+/// Number of polls at the minimum interval after a peer connects or disconnects. Any elections are over by the last of
+/// them.
 const QUICK_POLLS: u32 = 4;
-/// A poll waits so long for a node, so that one which hangs does not hide the others.
+/// Timeout for one node's status response, so that a hung node doesn't hide the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
-/// Connections and curves outlast the last page for so long: a change of the screen opens a new stream.
+/// How long connections and chart history are kept after the last viewer disconnects. Switching screens closes the
+/// stream and opens a new one.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A connection, which may take longer than one poll to open.
+/// A connection to a node, shared across status polls because opening it may take longer than one poll.
 type Connection = future::Shared<BoxFuture<'static, Result<Channel, String>>>;
 
 #[derive(Default)]
@@ -55,7 +58,7 @@ pub(super) struct StatusPoller {
 }
 
 impl StatusPoller {
-    /// The newest view, and those that follow.
+    /// Subscribes to cluster views, starting with the latest one, and starts polling if it was idle.
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<View>>> {
         let mut views = self.views.subscribe();
         if views.borrow().is_some() {
@@ -104,7 +107,7 @@ impl StatusPoller {
         let answers = join_all(questions).await.into_iter().collect();
         let own = (shared.identity.cluster_id(), shared.identity.node());
         let before = self.views.borrow().clone();
-        // With thousands of shards this would delay the event loop.
+        // With thousands of shards, building the view would block the event loop.
         if let Ok(view) = spawn_blocking(move || View::new(own, map.map(), answers, before.as_deref())).await {
             self.views.send_replace(Some(Arc::new(view)));
         }

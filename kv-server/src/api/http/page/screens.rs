@@ -1,4 +1,4 @@
-//! Renders the screens. The compiler checks their templates against these types.
+//! Renders the web UI's screens. The templates are checked against these types at compile time.
 
 use std::{
     cmp::Reverse,
@@ -26,19 +26,19 @@ use super::{
 };
 use crate::api::http::query::Query;
 
-/// Most rows of shards, and of the other long lists.
+/// Maximum number of rows in the shard table. `ROWS_MAX` applies to the other long lists.
 const SHARDS_MAX: usize = 100;
 const ROWS_MAX: usize = 15;
-/// The number of classes `n0`, `n1` and so on in the styles.
+/// Number of node colour classes (`n0`, `n1` and so on) in the stylesheet.
 const COLOURS: u64 = 8;
 
-/// The screen that a page asks for.
+/// The web UI screen that a browser requests, with its filters.
 #[derive(Clone, Copy)]
 pub(super) struct ScreenRequest {
     pub(super) screen: &'static str,
-    /// Only the shards of this node.
+    /// If set, only shards with a replica on this node are shown.
     node: Option<u64>,
-    /// The shards from this one on, and not the worst.
+    /// If set, shards are listed in order starting at this id, instead of least healthy first.
     from: Option<u64>,
 }
 
@@ -57,14 +57,14 @@ impl ScreenRequest {
     }
 }
 
-/// The person in front of a page.
+/// The user who is viewing the web UI.
 pub(super) struct Viewer<'a> {
-    /// Empty without authentication.
+    /// The user's name, which is empty if authentication is off.
     pub(super) name: String,
-    /// Whether the port serves keys at all.
+    /// Whether the HTTP port serves keys (`--http-data`).
     pub(super) has_keys: bool,
     pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
-    /// For the screen of topics, if the port serves keys.
+    /// The topics that the user can read. Set only on the topics screen, and only if the HTTP port serves keys.
     pub(super) topics: Option<&'a Topics>,
 }
 
@@ -103,7 +103,7 @@ impl Screen<'_> {
         }
     }
 
-    /// The hosts, those in trouble first.
+    /// Returns the cluster's hosts, least healthy first.
     fn nodes(&self) -> Vec<&Node> {
         let mut nodes = Vec::from_iter(&self.view.hosts);
         nodes.sort_by_key(|node| Reverse(condition(node).0));
@@ -114,14 +114,15 @@ impl Screen<'_> {
         self.view.layout().members_of(host.node)
     }
 
-    /// The arcs that a node leads. The meta shard has none.
+    /// Returns the number of data shards that a host leads. The meta shard isn't counted, since it owns no part of the
+    /// hash ring.
     fn led_by(&self, node: &Node) -> usize {
         let layout = self.view.layout();
         let leaders = layout.shards.iter().filter(|shard| shard.arc.is_some()).filter_map(|shard| shard.leader);
         leaders.filter(|leader| layout.host_of(*leader) == node.node).count()
     }
 
-    /// The traffic of a host, and the worst p99 of its syncs.
+    /// Returns a host's request statistics, and the highest p99 fsync latency among its members.
     fn traffic_of(&self, node: &Node) -> Option<(Traffic, Option<f64>)> {
         let members = self.view.layout().members_of(node.node);
         let all: Vec<_> = members.iter().filter_map(|member| self.view.vitals.get(member)).collect();
@@ -129,7 +130,7 @@ impl Screen<'_> {
         (!all.is_empty()).then(|| (Traffic::of(all), syncs))
     }
 
-    /// Members have the colour of their host.
+    /// Returns the CSS colour class of a node. All members of a host share the host's colour.
     fn colour(&self, node: &NodeId) -> String {
         format!("n{}", self.view.layout().host_of(*node).0 % COLOURS)
     }
@@ -138,7 +139,7 @@ impl Screen<'_> {
         if is_sound(replica) { self.colour(&replica.node) } else { "lost".to_owned() }
     }
 
-    /// The class and the sign of a link.
+    /// Returns the CSS class and the symbol for the state of the network link between two hosts.
     fn link(&self, from: &Node, to: &Node) -> (&'static str, &'static str) {
         let mut broken = self.view.layout().broken_links.iter();
         let is_on = |node: &NodeId, host: &Node| self.view.layout().host_of(*node) == host.node;
@@ -154,7 +155,7 @@ impl Screen<'_> {
         }
     }
 
-    /// The rows of the table of shards, and the number of further ones.
+    /// Returns the rows of the shard table, and the number of rows that didn't fit.
     fn shards(&self) -> (Vec<(&Shard, &ShardStatus, State)>, usize) {
         let ScreenRequest { node, from, .. } = self.wanted;
         let detail = &self.view.checkup.detail;
@@ -172,7 +173,8 @@ impl Screen<'_> {
         (rows, further)
     }
 
-    /// The busiest shards or prefixes of all nodes, with their rates and their percent of all operations.
+    /// Returns the ten busiest shards or key prefixes across all nodes, each with its operation rate and its percentage
+    /// of all operations.
     fn busiest<'a, K: Ord>(
         &'a self,
         list: fn(&v1::Vitals) -> &[v1::Busy],
@@ -208,7 +210,7 @@ impl Screen<'_> {
     }
 }
 
-/// The colour of a node's condition, and the word for it.
+/// Returns a node's health state, which determines its colour, and a short label.
 fn condition(node: &Node) -> (State, &'static str) {
     match &node.report {
         Err(_) if node.is_silent() => (State::Unserved, "silent"),
@@ -221,9 +223,9 @@ fn condition(node: &Node) -> (State, &'static str) {
     }
 }
 
-// Templates pass their values by reference.
+// The helpers below take references, because that is how templates pass values.
 
-/// The committed entries that the furthest replica lacks.
+/// Returns the number of committed entries that the shard's slowest replica is missing.
 fn lag(shard: &ShardStatus) -> u64 {
     let of_replica = |replica: &ReplicaStatus| {
         replica
@@ -247,7 +249,7 @@ fn days(days: &f64) -> String {
     format::span((days * 86_400.0) as u64)
 }
 
-/// A number with about three digits.
+/// Formats a number with about three significant digits.
 fn number(value: &f64) -> String {
     match *value {
         value @ 10_000.0.. => format!("{:.1}k", value / 1_000.0),
@@ -261,7 +263,7 @@ fn millis(seconds: &Option<f64>) -> String {
     seconds.map_or("–".to_owned(), |seconds| format!("{} ms", number(&(1_000.0 * seconds))))
 }
 
-/// A time in UTC, with its day unless that is the view's.
+/// Formats a Unix timestamp in UTC. The date is omitted if it is the same as the view's.
 fn time(view: &View, seconds: &u64) -> String {
     // The formatter fails beyond the year 9999.
     let seconds = *seconds.min(&(1 << 37));

@@ -1,4 +1,5 @@
-//! Reads the topics for one open page, as its user. So the page can show none that the user may not read.
+//! Reads the topics for one open web UI tab. The reads run as the tab's user, so the UI never shows a topic that the
+//! user can't read.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,21 +13,22 @@ use tokio::{
 
 use crate::{access::Caller, api::gateway::Gateway};
 
-/// Most topics on the page: the first by name.
+/// Maximum number of topics shown in the web UI. The first ones by name are shown.
 const TOPICS_MAX: usize = 100;
-/// A reading asks all shards. The pause after it lasts at least so long, and so many times as long as the reading.
+/// Minimum delay between two refreshes of the topic list, each of which queries all shards. The delay is also at least
+/// `POLL_INTERVAL_FACTOR` times the duration of the last refresh.
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const POLL_INTERVAL_FACTOR: u32 = 10;
 
-/// The result of a reading.
+/// The topics to show in the web UI, as of one refresh.
 #[derive(Default)]
 pub(super) struct Topics {
     pub(super) rows: Vec<TopicStatus>,
-    /// Sentences on all that is missing.
+    /// Messages that explain what is missing from `rows`, for example because of errors.
     pub(super) notes: Vec<String>,
 }
 
-/// Reads again and again, until the receiver is dropped.
+/// Spawns a task that periodically reads the topics visible to `caller`, until the returned receiver is dropped.
 pub(super) fn follow(gateway: Gateway, caller: Caller) -> watch::Receiver<Topics> {
     let (sender, receiver) = watch::channel(Topics { rows: Vec::new(), notes: vec!["Reading…".to_owned()] });
     tokio::spawn(async move {
@@ -68,7 +70,8 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
     topics
 }
 
-/// The beginning of the names of all topics within a prefix of keys.
+/// Converts a key prefix to the name prefix of the topics that it covers. Returns `None` if it lies outside the topics'
+/// key range.
 fn topic_name_prefix(prefix: &[u8]) -> Option<String> {
     let prefix = str::from_utf8(prefix).ok()?;
     if TOPICS.starts_with(prefix) { Some(String::new()) } else { prefix.strip_prefix(TOPICS).map(str::to_owned) }

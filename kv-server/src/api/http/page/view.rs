@@ -1,4 +1,5 @@
-//! The cluster as one poll has found it. All open pages share it, whatever their screen or user.
+//! The state of the cluster as found by one status poll. All open web UI tabs share it, regardless of their screen or
+//! user.
 
 use std::collections::BTreeMap;
 
@@ -19,24 +20,24 @@ use kv_proto::v1;
 use super::charts::{self, POINTS_MAX, RingSegment, State};
 use crate::support::clock;
 
-/// Stands for the answer of an older node with TLS, which tells its status only to clients.
+/// The error recorded for an older node with TLS, which reports its status only to clients and not to peers.
 pub(super) const TOO_OLD: &str = "its version is too old";
 
 pub(super) struct View {
-    /// The node that has asked, and when.
+    /// The node that polled the cluster. `seconds` is the Unix time of the poll.
     pub(super) node: NodeId,
     pub(super) seconds: u64,
     pub(super) checkup: Checkup,
     pub(super) hosts: Vec<Node>,
     pub(super) vitals: BTreeMap<NodeId, v1::Vitals>,
-    /// The state of each shard of the layout. The meta shard is the first.
+    /// The health of each shard, in the layout's order, with the meta shard first.
     pub(super) states: Vec<State>,
     pub(super) ring: Vec<RingSegment>,
-    /// The traffic of this poll, and of those before.
+    /// Request statistics from this poll and the previous ones, newest first.
     pub(super) traffic: Vec<Traffic>,
 }
 
-/// The requests of some nodes.
+/// Request rate, failure rate and latency quantiles, aggregated over a set of nodes.
 #[derive(Clone, Copy)]
 pub(super) struct Traffic {
     pub(super) rate: f64,
@@ -63,7 +64,7 @@ impl Traffic {
     }
 }
 
-/// Whether a replica takes part in its group.
+/// Returns whether a replica is healthy and participating in its Raft group.
 pub(super) fn is_sound(replica: &ReplicaStatus) -> bool {
     let is_followed = replica.followed.map(|followed| followed.active && !followed.snapshot);
     let serves = replica.report.as_ref().map(|own| own.verified && own.trouble.is_empty());
@@ -113,12 +114,12 @@ impl View {
         &self.checkup.detail.layout
     }
 
-    /// The number of shards with keys.
+    /// Returns the number of data shards, which excludes the meta shard.
     pub(super) fn shards(&self) -> usize {
         self.states.len().saturating_sub(1)
     }
 
-    /// The number of these in a state.
+    /// Returns the number of data shards in the given state.
     pub(super) fn shards_in(&self, state: &State) -> usize {
         self.states.iter().skip(1).filter(|other| *other == state).count()
     }
@@ -127,12 +128,13 @@ impl View {
         self.shards() - self.shards_in(&State::Unserved)
     }
 
-    /// Whether running nodes withhold their status. Their shards would pass for lost.
+    /// Returns whether some running nodes are too old to report their status. Their shards would otherwise appear to be
+    /// lost.
     pub(super) fn is_partial(&self) -> bool {
         self.layout().nodes.iter().any(|node| node.report.as_ref().is_err_and(|reason| reason == TOO_OLD))
     }
 
-    /// The class of the worst finding.
+    /// Returns the CSS class for the cluster's overall health, based on the most severe finding.
     pub(super) fn class(&self) -> &'static str {
         if self.is_partial() {
             "busy"

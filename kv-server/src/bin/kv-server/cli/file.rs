@@ -1,4 +1,5 @@
-//! Reads the configuration file: flat TOML with the keys of [`Keys`], in any text encoding that editors produce.
+//! Reads the configuration file: flat TOML with the fields of [`Keys`], in any text encoding that editors commonly
+//! produce.
 
 use std::path::Path;
 
@@ -8,7 +9,7 @@ use kv_server::Failure;
 
 use super::keys::{Keys, config_error};
 
-/// Reads a file.
+/// Reads and parses the configuration file at `path`.
 pub(super) fn read(path: &Path) -> Result<Keys, Failure> {
     let named = |message: String| config_error(format!("{}: {message}", shown_path(path)));
     let bytes = std::fs::read(path).map_err(|error| named(format!("can't be read: {error}")))?;
@@ -33,12 +34,12 @@ pub(super) fn parse(text: &str) -> Result<Keys, String> {
             _ => format!("there is no key `{key}`; the keys are {}", known.join(", ")),
         });
     }
-    // Parses the text again, so that an error names the line.
+    // Parse the text again instead of converting the table, so that errors include a line number.
     toml::from_str(text).map_err(|error| describe(text, &error))
 }
 
-/// The error message, with its line. It names characters that look like a space or a quote but are none, since nobody
-/// would see them, and says that a size needs quotes.
+/// Formats a TOML error with its source line. Adds a hint if the line has a character that only looks like a space or a
+/// quote, which is easy to miss, or a size that needs quotes.
 fn describe(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let begin = before.rfind('\n').map_or(0, |end| end + 1);
@@ -59,7 +60,7 @@ fn describe(text: &str, error: &toml::de::Error) -> String {
     format!("{}{}", error.to_string().trim_end(), hint.unwrap_or_default())
 }
 
-/// Quotes of word processors, and spaces without a width.
+/// Characters that are easily pasted by accident: typographic quotes and zero-width spaces.
 const LOOKALIKES: [char; 9] = ['“', '”', '„', '‘', '’', '«', '»', '\u{200b}', '\u{feff}'];
 
 #[cfg(test)]
@@ -87,7 +88,7 @@ mod tests {
         let quoted = CLEAN.replace("= 2", "= \"2\"").replace("true", "'True'").replace("1_000", "\" 1000 \"");
         assert_eq!(format!("{:?}", parse(&quoted).unwrap()), clean);
 
-        // Each key that accepts a bare value accepts a quoted one as well.
+        // Every key that accepts a bare value also accepts it in quotes.
         let command = Keys::augment_args(clap::Command::new("keys"));
         for key in command.get_arguments().map(|argument| argument.get_id().as_str()) {
             for value in ["7", "true"] {

@@ -1,4 +1,4 @@
-//! Reads values as people type and paste them, the same in flags, variables and the file.
+//! Lenient parsers for typed or pasted values, shared by flags, environment variables and the configuration file.
 
 use kv_client::text::{NotSize, size_as};
 pub(super) use kv_client::text::{
@@ -7,12 +7,12 @@ pub(super) use kv_client::text::{
     whole_millis,
 };
 
-/// A size in bytes, with or without a unit.
+/// Parses a size in bytes, with or without a unit.
 pub(super) fn size<T: TryFrom<u64>>(typed: &str) -> Result<T, NotSize> {
     size_as(&text(typed))
 }
 
-/// A switch.
+/// Parses a boolean: true/false, yes/no, on/off or 1/0.
 pub(super) fn switch(typed: &str) -> Result<bool, String> {
     match word(typed).as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),

@@ -1,4 +1,4 @@
-//! The groups of options, the examples and the exit codes in the help.
+//! Option groups, examples and exit codes for the `--help` output.
 
 use kv_client::console::help::Groups;
 
@@ -34,7 +34,7 @@ pub(super) const SOCKETS: Groups = &[
     ("Limits of each user", &["user_sockets", "user_calls_per_second", "user_bytes_per_second"]),
 ];
 
-/// Scripts may rely on these.
+/// The help text that lists a node's exit codes. Scripts may rely on these codes.
 pub(super) const NODE_EXIT_CODES: &str = "\
 Exit codes of a node:
   0  stopped by a signal, after answering all accepted requests

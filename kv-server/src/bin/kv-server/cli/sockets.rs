@@ -1,4 +1,5 @@
-//! The flags of `kv-server sockets`. Their variables begin with `KV_SOCKETS_`, so that a node's do not apply by accident.
+//! The flags of `kv-server sockets`. Its environment variables start with `KV_SOCKETS_`, so that a node's variables
+//! don't apply by accident.
 
 use std::{env, path::PathBuf, time::Duration};
 
@@ -10,72 +11,76 @@ use super::flag_values;
 
 #[derive(Debug, Args)]
 pub(crate) struct Sockets {
-    /// Nodes to connect to, as host:port,host:port. With TLS, add ?tls=ca.pem, and put the token of the server's user
-    /// into KV_TOKEN.
+    /// Nodes to connect to, as host:port,host:port. With TLS, append ?tls=ca.pem, and set KV_TOKEN to the token of the
+    /// socket server's user.
     #[arg(long, env = "KV_ENDPOINTS", hide_env_values = true, default_value = "127.0.0.1:7101", value_name = "LIST")]
     endpoints: String,
-    /// Where to listen for WebSockets [default: 127.0.0.1:7401].
+    /// The address to listen on for WebSockets [default: 127.0.0.1:7401].
     #[arg(long, env = "KV_SOCKETS_LISTEN", value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// An address for /health, /ready and /metrics, without TLS.
+    /// The address on which to serve /health, /ready and /metrics, without TLS.
     #[arg(long, env = "KV_SOCKETS_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
-    /// The web pages that may open sockets, such as `https://app.example.com`. Without this, only programs may.
+    /// Web origins that may open WebSockets, such as `https://app.example.com`. If omitted, only non-browser clients
+    /// can connect.
     #[arg(long, env = "KV_SOCKETS_ORIGINS", value_delimiter = ',', value_name = "LIST")]
     origins: Vec<String>,
 
-    /// The certificate that browsers see, with its chain, in PEM. A changed file needs no restart.
+    /// The TLS certificate presented to browsers, with its chain, in PEM format. Changes to the file take effect
+    /// without a restart.
     #[arg(long, env = "KV_SOCKETS_TLS_CERT", requires = "tls_key", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// The certificate's private key.
+    /// The private key for --tls-cert.
     #[arg(long, env = "KV_SOCKETS_TLS_KEY", hide_env_values = true, requires = "tls_cert", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Let other machines connect without TLS, such as a proxy in a trusted network.
+    /// Allow other machines, such as a proxy in a trusted network, to connect without TLS.
     #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = flag_values::switch)]
     insecure: bool,
-    /// After SIGTERM, ask all sockets to leave within this time. The last can close 80 s later [default: 20s].
+    /// After SIGTERM, ask all clients to disconnect within this time. The last socket may close up to 80 s later
+    /// [default: 20s].
     #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
     drain: Option<Duration>,
-    /// The level of the log: error, warn, info, debug, or a filter.
+    /// The log level: error, warn, info, debug, or a filter.
     #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     pub(crate) log_level: String,
 
-    /// Limit of sockets; at most the limit of open files less 1000 [default: 50000].
+    /// Maximum number of sockets, capped at the open file limit minus 1000 [default: 50000].
     #[arg(long, env = "KV_SOCKETS_SOCKETS", value_name = "COUNT", value_parser = count)]
     sockets: Option<usize>,
-    /// Limit of sockets that have shown no ticket yet. At the limit, the oldest is closed [default: 1024].
+    /// Maximum number of sockets that haven't presented a ticket yet. At the limit, the oldest is closed
+    /// [default: 1024].
     #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
     anonymous_sockets: Option<usize>,
-    /// Longest request, unless the ticket has all permissions [default: 64KiB].
+    /// Maximum request size. Doesn't apply to tickets with all permissions [default: 64KiB].
     #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
     request_bytes: Option<usize>,
-    /// Limit of sockets for each user of tickets [default: 16].
+    /// Maximum number of sockets per ticket user [default: 16].
     #[arg(long, env = "KV_SOCKETS_USER_SOCKETS", value_name = "COUNT", value_parser = count)]
     user_sockets: Option<usize>,
-    /// Calls that each user may make in a second [default: 50].
+    /// Maximum number of calls per second for each user [default: 50].
     #[arg(long, env = "KV_SOCKETS_USER_CALLS_PER_SECOND", value_name = "COUNT", value_parser = count)]
     user_calls_per_second: Option<usize>,
-    /// Bytes that each user may send in a second [default: 256KiB].
+    /// Maximum number of bytes per second that each user may send [default: 256KiB].
     #[arg(long, env = "KV_SOCKETS_USER_BYTES_PER_SECOND", value_name = "SIZE", value_parser = size)]
     user_bytes_per_second: Option<usize>,
-    /// Limit of subscribed topics with one partition [default: 20000].
+    /// Maximum number of single-partition topics with active subscriptions [default: 20000].
     #[arg(long, env = "KV_SOCKETS_FEEDS", value_name = "COUNT", value_parser = count)]
     feeds: Option<usize>,
-    /// Limit of watches, and of subscriptions to topics with several partitions [default: 2048].
+    /// Maximum total number of watches and of subscriptions to multi-partition topics [default: 2048].
     #[arg(long, env = "KV_SOCKETS_UNSHARED_STREAMS", value_name = "COUNT", value_parser = count)]
     unshared_streams: Option<usize>,
-    /// Memory for messages, calls and unsent frames [default: 1GiB].
+    /// Memory budget for messages, calls and unsent frames [default: 1GiB].
     #[arg(long, env = "KV_SOCKETS_MEMORY", value_name = "SIZE", value_parser = size)]
     memory: Option<usize>,
 }
 
 impl Sockets {
-    /// The names of the variables that look like this command's, but set nothing.
+    /// Returns the names of environment variables that have this command's prefix but match none of its settings.
     pub(crate) fn unknown_variables() -> Vec<String> {
         let command = Self::augment_args(Command::new("sockets"));
         let known: Vec<_> = command.get_arguments().filter_map(Arg::get_env).collect();
 
-        // Kubernetes sets such variables for a service that is named kv-sockets.
+        // Kubernetes injects variables like these for a service named kv-sockets.
         let is_injected = |name: &str| {
             env::var_os("KUBERNETES_SERVICE_HOST").is_some() && (name.contains("_SERVICE_") || name.contains("_PORT"))
         };

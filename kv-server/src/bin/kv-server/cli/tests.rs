@@ -1,4 +1,4 @@
-//! Tests of the settings, and the fuzz target for configuration files.
+//! Tests of settings parsing, and the fuzz target for configuration files.
 
 use clap::CommandFactory;
 use kv_core::types::NodeId;
@@ -163,8 +163,8 @@ fn a_default_value_that_is_named_means_what_it_says() {
     assert!(config("watch_history_bytes = '64MiB'").sets_watch_history);
 }
 
-/// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one
-/// byte becomes a map entry, and an error contains the line that it is in.
+/// Fuzzes the configuration file parser, and checks its memory use. The bound has to be loose, because a one-byte key
+/// becomes a map entry, and an error message contains the offending line.
 #[test]
 fn a_configuration_file() {
     let full = "join = \"f:1,g:2\"\npeer = \"h:3\"\nnode = 2\ncluster = \"1=a:1,2=b:2\"\npeer_listen = 'x:1'\nclient = \"c:1\"\nclient_address = \"d:2\"\n\
@@ -172,7 +172,7 @@ fn a_configuration_file() {
                 weight = 2\ninsecure = true\nlog_level = \"info\"\ntick_ms = 20\nheartbeat_ticks = 2\n\
                 election_ticks = 10\ncheckpoint_ticks = 1_200\ndisk_reserve_bytes = 0x1000\nengine = \"redb\"\nunread_bytes_max = 0x1000_0000\nmemory_bytes = 1_000_000_000\n";
     let nested = format!("node = {}", "[".repeat(500));
-    // The largest numbers. None may be multiplied or used as a size without a check.
+    // Maximum values, none of which may be multiplied or used as a size without a check.
     let huge = "node = 9223372036854775807\ncluster = '9223372036854775807=a:1'\nshards = 4294967295\nweight = 4294967295\n\
                 replication = 4294967295\ntick_ms = 9223372036854775807\nheartbeat_ticks = 9223372036854775807\n\
                 election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807";
@@ -192,7 +192,7 @@ fn a_configuration_file() {
 
         let most = 256 * 1024 + 400 * input.len() as u64;
         assert!(info.bytes_max <= most, "{} bytes were held for {} bytes", info.bytes_max, input.len());
-        // Errors that differ only in quoted names and values are the same kind.
+        // Treat errors that differ only in quoted names and values as the same kind.
         said.split(['`', '"']).step_by(2).collect()
     });
 }

@@ -1,4 +1,4 @@
-//! Reads the values of a configuration file as leniently as those of flags.
+//! Deserializers that parse configuration file values as leniently as flag values.
 
 use kv_client::text::NotSize;
 use serde::{
@@ -9,7 +9,7 @@ use toml::Value;
 
 use super::flag_values;
 
-/// Accepts a number with or without quotes, since programs that generate such files often quote
+/// Deserializes a number with or without quotes, because programs that generate configuration files often quote
 /// everything.
 pub(super) fn optionally_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     deserializer: D,
@@ -18,7 +18,7 @@ pub(super) fn optionally_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     value.try_into().map(Some).map_err(|error: toml::de::Error| D::Error::custom(error.message()))
 }
 
-/// Accepts the same numbers, or a size with a unit.
+/// Deserializes a size: a number of bytes with or without quotes, or a string with a unit.
 pub(super) fn size<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<Option<T>, D::Error> {
     let read = match unquoted(Value::deserialize(deserializer)?) {
         Value::Integer(bytes) => flag_values::size(&bytes.to_string()),
@@ -28,7 +28,7 @@ pub(super) fn size<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) 
     read.map(Some).map_err(D::Error::custom)
 }
 
-/// Accepts the same numbers as milliseconds, or a time with a unit.
+/// Deserializes a duration as milliseconds: a number with or without quotes, or a string with a unit.
 pub(super) fn millis<'de, D: Deserializer<'de>, T: TryFrom<u128>>(deserializer: D) -> Result<Option<T>, D::Error> {
     let text = match unquoted(Value::deserialize(deserializer)?) {
         Value::String(text) => text,
@@ -37,7 +37,7 @@ pub(super) fn millis<'de, D: Deserializer<'de>, T: TryFrom<u128>>(deserializer: 
     flag_values::whole_millis(&text).map(Some).map_err(D::Error::custom)
 }
 
-/// The number, if the value is one in quotes; otherwise the value.
+/// Converts a string that contains an integer to that integer. Any other value is returned unchanged.
 fn unquoted(value: Value) -> Value {
     match value.as_str().and_then(|text| flag_values::text(text).to_ascii_lowercase().parse().ok()) {
         Some(number @ Value::Integer(_)) => number,
@@ -45,14 +45,14 @@ fn unquoted(value: Value) -> Value {
     }
 }
 
-/// Accepts a boolean, or what a flag would take for one.
+/// Deserializes a TOML boolean, or any other spelling that boolean flags accept, such as `yes` or `0`.
 pub(super) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
     let value = Value::deserialize(deserializer)?;
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     flag_values::switch(&text).map(Some).map_err(D::Error::custom)
 }
 
-/// Accepts a name, also one of digits without quotes.
+/// Deserializes a string. An unquoted integer is also accepted, and converted to a string.
 pub(super) fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     match Value::deserialize(deserializer)? {
         Value::String(text) => Ok(Some(text)),
@@ -61,7 +61,7 @@ pub(super) fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Resu
     }
 }
 
-/// Accepts a text with commas, as the flag does, or a list of texts.
+/// Deserializes a comma-separated string, as flags take, or an array of strings, which is joined with commas.
 pub(super) fn text_or_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let value = Value::deserialize(deserializer)?;
     let parts = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);

@@ -1,8 +1,8 @@
-//! Commands of the playground's prompt.
+//! Parses the commands of the playground's prompt.
 //!
-//! Commands with the options of `kv` are split into words and go to clap, as [`Data`]. `put`, `get` and `del KEY` can't: they
-//! take the rest of the line as it is typed, with its spaces, dashes, backslashes and `#`. They are read here, with the
-//! commands on the cluster, which have no options.
+//! Commands that share their options with `kv` are split into words and parsed by clap, as [`Data`]. That doesn't work
+//! for `put`, `get` and `del KEY`, which take the rest of the line verbatim, including spaces, dashes, backslashes and
+//! `#`. This module parses those by hand, along with the cluster commands, which have no options.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use kv_client::console::{self, shown};
 
 use super::data::DataCommand;
 
-/// A command.
+/// A parsed command from the playground's prompt.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Put(String, String, Option<Duration>),
@@ -30,7 +30,7 @@ pub(super) enum Command {
     Quit,
 }
 
-/// Description of all commands.
+/// The help text that lists all playground commands.
 pub(super) const HELP: &str = "\
 put KEY VALUE          write a key; the value is the rest of the line, without quotes around it
 put KEY VALUE --ttl 5s the same, and the key is deleted after that time; --keep-ttl keeps its deadline
@@ -60,10 +60,10 @@ status                 nodes, shards, leaders
 \\quit                  end the cluster (or Ctrl-D)";
 
 impl Command {
-    /// Parses a line.
+    /// Parses a line of playground input.
     ///
     /// # Errors
-    /// A message that says what was expected.
+    /// Returns a message that says what was expected.
     pub(super) fn parse(line: &str) -> Result<Self, String> {
         let (word, rest) = match line.split_once(char::is_whitespace) {
             Some((word, rest)) => (word, rest.trim()),
@@ -124,7 +124,7 @@ impl Command {
     }
 }
 
-/// Splits a script at each `;` outside quotes. The apostrophe in `it's` opens no quote.
+/// Splits a script into commands at each unquoted `;`. An apostrophe inside a word, as in `it's`, doesn't open a quote.
 pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
     let mut quote = None;
     let mut before = ' ';
@@ -141,14 +141,15 @@ pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
     parts.map(str::trim).filter(|line| !line.is_empty())
 }
 
-/// Takes `--ttl DURATION` off the end of a value.
+/// Splits a trailing `--ttl DURATION` off a value, and parses the duration.
 fn without_ttl(text: &str) -> Result<(&str, Option<Duration>), String> {
     let Some((value, time)) = option_in(text, "--ttl")? else { return Ok((text, None)) };
     let time = time.trim_start_matches('=').trim();
     Ok((value, Some(console::ttl(time).map_err(|why| format!("--ttl: {why}"))?)))
 }
 
-/// The value before an option, and the text behind that. In quotes an option is a part of the value.
+/// Splits `text` at `option` into the value before it and the text after it. Returns `None` if the option is absent. An
+/// option inside quotes is part of the value.
 fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str)>, String> {
     let quoted = if text.starts_with(['"', '\'']) { text.len() - split_first_word(text)?.1.len() } else { 0 };
     let is_option = |at: &usize| {
@@ -163,7 +164,7 @@ fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str
     Ok(Some((text[..at].trim_end(), &text[at + option.len()..])))
 }
 
-/// Splits off the first word, or the quoted text at the beginning.
+/// Splits `text` into its first word or leading quoted string, and the rest.
 fn split_first_word(text: &str) -> Result<(&str, &str), String> {
     let Some(quote) = text.chars().next().filter(|character| matches!(character, '"' | '\'')) else {
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
@@ -176,7 +177,7 @@ fn split_first_word(text: &str) -> Result<(&str, &str), String> {
     Ok((inside, rest.trim()))
 }
 
-/// The whole text, without quotes around it.
+/// Strips the quotes from `text` if it is quoted. Fails if anything follows the closing quote.
 fn unquote(text: &str) -> Result<String, String> {
     if !text.starts_with(['"', '\'']) {
         return Ok(text.to_owned());

@@ -1,7 +1,7 @@
-//! Commands of the prompt on ranges, counters, transactions, watches and locks. They take the options of `kv`.
+//! Playground commands for ranges, counters, transactions, watches and locks. They take the same options as `kv`.
 //!
-//! A prompt differs in three things. A transaction is the lines between `txn` and `commit`. A watch goes on beside later
-//! commands, until `unwatch`. A lock is held until `unlock`.
+//! The prompt differs from `kv` in three ways. A transaction consists of the lines between `txn` and `commit`. A watch
+//! keeps running during later commands, until `unwatch`. A lock is held until `unlock`.
 
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStringExt, time::Duration};
 
@@ -25,64 +25,64 @@ use tokio::time::{Instant, timeout_at};
 use super::{status, topics::Topics};
 use crate::output::{flushed, print_error, print_line};
 
-/// Entries of a scan whose columns are lined up together.
+/// Number of scan entries that are printed together with aligned columns.
 const ROWS_PER_BATCH: usize = 100;
-/// After a command, events are shown until none has come for this long.
+/// After a command, events are printed until none has arrived for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(100);
-/// The prompt comes back after this time, however many events come.
+/// Maximum time spent printing events after a command before the prompt returns.
 const EVENTS_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// A command with options.
+/// A playground command whose options are parsed by clap.
 #[derive(Debug, PartialEq, Eq, Parser)]
 #[command(multicall = true, color = clap::ColorChoice::Never)]
 pub(super) enum DataCommand {
     /// List keys and their values in byte order
     Scan(options::Scan),
-    /// Show, set or remove the time that a key has left
+    /// Show, set or remove a key's remaining time to live
     Ttl(options::Ttl),
-    /// Add to a counter
+    /// Increment a counter
     Incr(options::Incr),
     /// Delete all keys with a prefix
     #[command(alias = "delete")]
     Del {
-        /// Their prefix
+        /// The prefix of the keys to delete
         #[arg(long, required_unless_present = "all_keys")]
         prefix: Option<OsString>,
-        /// All keys of the cluster
+        /// Delete all keys in the cluster
         #[arg(long, conflicts_with = "prefix")]
         all_keys: bool,
-        /// Delete them; without this they are only counted
+        /// Confirm the deletion; without this the keys are only counted
         #[arg(short, long)]
         yes: bool,
     },
-    /// Begin a transaction; `commit` runs the lines up to it, and `abort` drops them
+    /// Begin a transaction; `commit` runs the lines entered since, and `abort` discards them
     Txn,
-    /// Show changes from now on
+    /// Print changes to keys as they happen
     Watch(options::Watch),
-    /// End all watches and subscriptions
+    /// Stop all watches and subscriptions
     Unwatch,
-    /// Take a lock, and hold it until `unlock`
+    /// Acquire a lock, and hold it until `unlock`
     #[command(mut_arg("wait", |wait| wait.default_value("0")))]
     Lock(options::Lock),
     /// Release a lock
     Unlock {
-        /// The key of the lock
+        /// The lock's key
         #[arg(allow_hyphen_values = true)]
         name: OsString,
     },
     #[command(flatten)]
     Topics(Topics),
-    /// Let time pass
+    /// Wait for the given time
     #[command(name = "\\sleep")]
     Sleep {
-        /// The time, as in 2s
+        /// How long to wait, for example 2s
         #[arg(value_parser = text::duration)]
         time: Duration,
     },
 }
 
 impl DataCommand {
-    /// Parses a line. The error is a mistake with its cause, or the help that was asked for.
+    /// Parses a line with clap. The error is either a description of the mistake, or the help text if it was requested.
     pub(super) fn of_line(line: &str) -> Result<Self, String> {
         let words = words::split(line)?;
         words[1.min(words.len())..].iter().try_for_each(words::Word::check_end)?;
@@ -97,25 +97,26 @@ impl DataCommand {
     }
 }
 
-/// The things that outlast a command.
+/// Playground state that persists between commands: the open transaction, watches and locks.
 #[derive(Default)]
 pub(super) struct SessionState {
     transaction: Option<PendingTransaction>,
-    /// The lines of all watches and subscriptions.
+    /// The merged output lines of all active watches and subscriptions.
     watches: SelectAll<BoxStream<'static, String>>,
     locks: BTreeMap<OsString, LockGuard>,
 }
 
-/// A transaction that is being typed.
+/// A transaction whose statements are still being entered at the prompt.
 #[derive(Default)]
 struct PendingTransaction {
     statements: Vec<Statement>,
-    /// A line was refused. The rest of a pasted block must not run without it.
+    /// Whether any line was invalid. If so, the commit is rejected, so that the rest of a pasted block doesn't run
+    /// without that line.
     has_error: bool,
 }
 
 impl SessionState {
-    /// Runs a command and returns its status.
+    /// Runs a command and returns its exit status.
     pub(super) async fn run(&mut self, client: &Client, command: DataCommand) -> Result<u8, Error> {
         match command {
             DataCommand::Scan(options) => return scan(client, &options).await,
@@ -167,12 +168,12 @@ impl SessionState {
         Ok(0)
     }
 
-    /// Whether lines go to [`Self::add_to_transaction`].
+    /// Returns whether a transaction is open, in which case input lines go to [`Self::add_to_transaction`].
     pub(super) fn is_in_transaction(&self) -> bool {
         self.transaction.is_some()
     }
 
-    /// Takes a line of the open transaction, and returns its status.
+    /// Handles a line in the open transaction: a statement, `commit` or `abort`. Returns the line's exit status.
     pub(super) async fn add_to_transaction(&mut self, client: &Client, line: &str) -> Result<u8, Error> {
         let mut draft = self.transaction.take().unwrap_or_default();
         match line.to_ascii_lowercase().as_str() {
@@ -198,7 +199,7 @@ impl SessionState {
         Ok(0)
     }
 
-    /// Waits for the next event of a watch, or the loss of a lock.
+    /// Waits for the next watch event, subscription message or lost lock, and returns the line to print.
     pub(super) async fn next_event(&mut self) -> String {
         let locks = &self.locks;
         let lost = async {
@@ -216,14 +217,14 @@ impl SessionState {
         format!("lock: {} is lost", shown(name.as_encoded_bytes()))
     }
 
-    /// Shows the events that a command has caused, so that they stand before the next command.
+    /// Prints the events that a command caused, so that they appear before the next command.
     pub(super) async fn drain_events(&mut self) {
         if !self.watches.is_empty() && !self.is_in_transaction() {
             self.show_events(QUIET_PERIOD, EVENTS_TIME_MAX).await;
         }
     }
 
-    /// Shows news until there has been none for `quiet`, and at most for `time`.
+    /// Prints events until none has arrived for `quiet`, or until `time` has passed.
     async fn show_events(&mut self, quiet: Duration, time: Duration) {
         let began = Instant::now();
         while let Some(left) = time.checked_sub(began.elapsed())
@@ -234,7 +235,8 @@ impl SessionState {
         }
     }
 
-    /// Releases all locks, for data that is kept. A lock that can't be released in time ends with its time to live.
+    /// Releases all held locks, which matters if the data is kept after exit. A lock that can't be released in time
+    /// expires with its TTL.
     pub(super) async fn close(&mut self) {
         let until = Instant::now() + EVENTS_TIME_MAX;
         for guard in std::mem::take(&mut self.locks).into_values() {
@@ -262,7 +264,7 @@ async fn scan(client: &Client, options: &options::Scan) -> Result<u8, Error> {
     Ok(0)
 }
 
-/// Deletes the keys of a prefix; `None` stands for `--all-keys`.
+/// Deletes all keys with a prefix, or only counts them unless `yes` is set. A prefix of `None` means `--all-keys`.
 async fn delete(client: &Client, prefix: Option<OsString>, yes: bool) -> Result<u8, Error> {
     if prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
         return Ok(refuse("nothing was deleted: the prefix is empty. To delete every key, write --all-keys"));
@@ -278,7 +280,7 @@ async fn delete(client: &Client, prefix: Option<OsString>, yes: bool) -> Result<
     done.map(|_| 0)
 }
 
-/// Says why a command is not run.
+/// Prints why a command was rejected, and returns the exit status for a usage error.
 pub(super) fn refuse(why: impl std::fmt::Display) -> u8 {
     print_error(why);
     status::USAGE

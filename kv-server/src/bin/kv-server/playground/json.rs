@@ -1,4 +1,5 @@
-//! The playground as a child of another program, such as a test: commands come as lines, and answers go as lines of JSON.
+//! The playground's JSON mode, for use as a child process of another program such as a test. It reads one command per
+//! line, and prints one line of JSON for each.
 
 use std::{io, thread};
 
@@ -8,7 +9,7 @@ use tokio::sync::mpsc;
 use super::{run::Session, sockets::Sockets};
 use crate::output::{captured, flushed, print_line};
 
-/// Prints the cluster's address, and then answers each line of the input, until that ends or says `\quit`.
+/// Prints the cluster's URL, then runs each input line and prints its result, until end of input or `\quit`.
 pub(super) async fn serve(session: &mut Session, sockets: Option<&Sockets>) {
     let url = session.cluster.url();
     print_line(match sockets {
@@ -25,7 +26,7 @@ pub(super) async fn serve(session: &mut Session, sockets: Option<&Sockets>) {
     }
 }
 
-/// Starts a thread that reads the input. Reading blocks, and signals must not wait for it.
+/// Spawns a thread that reads lines from stdin. Reading blocks, and must not delay signal handling.
 fn input() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line)));

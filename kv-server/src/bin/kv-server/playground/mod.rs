@@ -1,7 +1,8 @@
-//! `kv-server playground` runs a whole cluster in this process, with a prompt to use it, break it and watch it recover.
+//! `kv-server playground`, which runs a whole cluster in this process, with a prompt to use it, break it and watch it
+//! recover.
 //!
-//! Whatever ends it (a command, the end of input or a signal), the nodes end first, and the temporary data is removed
-//! after them.
+//! However the playground exits (by a command, end of input or a signal), the nodes stop first, and the temporary data
+//! is removed afterwards.
 
 mod command;
 mod data;
@@ -29,13 +30,13 @@ use crate::{
     serve::{raise_file_limit, system_error},
 };
 
-/// Runs the cluster and the commands, until a signal ends them.
+/// Runs the playground's cluster and its commands until they finish or a signal arrives.
 pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
     let logger = logging::init(&arguments.log_level)?;
     raise_file_limit();
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     runtime.block_on(async {
-        // Signals are handled before the nodes start, so that none leaves data behind.
+        // Install the signal handlers before the nodes start, so that a signal never leaves temporary data behind.
         let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
@@ -112,7 +113,7 @@ async fn run_playground(arguments: cli::Playground, logger: &logging::Logger) ->
     Ok(0)
 }
 
-/// Runs commands separated by `;` until one fails. Returns the status of the last one.
+/// Runs commands separated by `;` until one fails. Returns the exit status of the last command that ran.
 async fn execute(session: &mut Session, script: &str) -> u8 {
     for line in split_script(script) {
         let Some(status) = session.run_line(line).await else { break };
@@ -137,7 +138,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
     loop {
         // Everything printed so far must appear before the prompt.
         flushed().await;
-        // The reading thread ends when this channel is closed.
+        // The reader thread exits when this channel is closed.
         if ask.send(if session.open.is_in_transaction() { "txn> " } else { "kv> " }).is_err() {
             break;
         }
@@ -155,7 +156,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
             Some(Err(error)) => return Err(terminal(error)),
         };
 
-        // A terminal hands over a pasted block as one text.
+        // A terminal delivers a pasted block as a single multi-line string.
         for line in line.lines().map(str::trim).filter(|line| !line.is_empty()) {
             if session.run_line(line).await.is_none() {
                 return Ok(());
@@ -165,7 +166,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Shows the next news that comes while the prompt waits.
+/// Waits for the next event while the prompt is waiting for input, and prints it above the prompt.
 async fn show_next_event(session: &mut Session, above: &mpsc::Sender<String>) {
     match above.reserve().await {
         Ok(room) => room.send(session.open.next_event().await),
@@ -176,8 +177,8 @@ async fn show_next_event(session: &mut Session, above: &mpsc::Sender<String>) {
     }
 }
 
-/// Starts a thread that writes lines above the one that is being typed, which may block until the next prompt. Without
-/// a terminal the channel is closed.
+/// Spawns a thread that prints lines above the line being edited, which may block until the next prompt. If there is no
+/// terminal, the returned channel is closed.
 fn spawn_printer(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
     let (above, mut lines) = mpsc::channel::<String>(1);
     if let Ok(mut printer) = editor.create_external_printer() {
@@ -188,7 +189,7 @@ fn spawn_printer(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
 
 type InputLine = Result<String, ReadlineError>;
 
-/// Starts a thread that reads a line for each prompt that it is sent. Reading blocks, and signals must not wait for it.
+/// Spawns a thread that reads one line for each prompt sent to it. Reading blocks, and must not delay signal handling.
 fn spawn_line_reader(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<InputLine>) {
     let (ask, asked) = blocking::channel();
     let (lines, typed) = mpsc::channel(1);
@@ -209,5 +210,5 @@ fn spawn_line_reader(mut editor: DefaultEditor) -> (blocking::Sender<&'static st
     (ask, typed)
 }
 
-/// Shells add this to the number of the signal that ended a program.
+/// Shells report a process killed by a signal with this exit code plus the signal number.
 const SIGNAL_EXIT_BASE: u8 = 128;

@@ -1,4 +1,4 @@
-//! Runs commands against the cluster, with an ordinary client.
+//! Runs playground commands against the cluster, using an ordinary client.
 
 use std::{
     cell::Cell,
@@ -16,10 +16,11 @@ use super::{
 };
 use crate::output::{print_error, print_line};
 
-/// A change of members gives the prompt back after this time without news. It may wait for the next command.
+/// How long a membership change may go without progress before the prompt returns. The change may be blocked until the
+/// user enters another command.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The cluster, with a client.
+/// A playground session: the in-process cluster, a client connected to it, and the prompt's state.
 pub(super) struct Session {
     pub(super) cluster: TestCluster,
     pub(super) client: Client,
@@ -27,13 +28,14 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Connects to a cluster that is ready.
+    /// Starts a session by connecting a client to a cluster that is ready.
     pub(super) async fn begin(cluster: TestCluster) -> Result<Self, Failure> {
         let client = cluster.client().await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
         Ok(Self { cluster, client, open: SessionState::default() })
     }
 
-    /// Runs a line and returns its status, 0 if it succeeded; `None` if the line ends the playground.
+    /// Runs a line of input and returns its exit status, which is 0 on success. Returns `None` if the line quits the
+    /// playground.
     pub(super) async fn run_line(&mut self, line: &str) -> Option<u8> {
         let status = match Command::parse(line) {
             Ok(Command::Quit) => return None,
@@ -136,7 +138,7 @@ impl Session {
         }
     }
 
-    /// Says why a change of members does not go on.
+    /// Prints why a membership change has stalled, and returns the exit status for a timeout.
     async fn report_stall(&self, what: &str) -> u8 {
         if let Ok(layout) = self.client.admin().layout().await {
             layout.sentences().into_iter().for_each(print_line);
@@ -179,7 +181,7 @@ impl Session {
     }
 }
 
-/// The time of the last news about a change of members.
+/// Tracks when a membership change last reported progress, to detect stalls.
 struct ProgressTracker(Cell<Instant>);
 
 impl ProgressTracker {
@@ -192,7 +194,7 @@ impl ProgressTracker {
         print_line(waits);
     }
 
-    /// The result of a change; `None` if it has stalled.
+    /// Runs a membership change to completion. Returns `None` if it reports no progress for `STALL_TIMEOUT`.
     async fn run_unless_stalled<T>(&self, change: impl Future<Output = T>) -> Option<T> {
         let mut change = std::pin::pin!(change);
         loop {
@@ -217,7 +219,7 @@ fn report_result(done: Result<(), Failure>, what: &str) -> u8 {
     }
 }
 
-/// The status of a command. An error is printed.
+/// Converts a command's result to its exit status, printing the error if there is one.
 fn status_of(result: Result<u8, Error>) -> u8 {
     result.unwrap_or_else(|error| {
         print_error(&error);

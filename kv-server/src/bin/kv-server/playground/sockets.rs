@@ -1,4 +1,4 @@
-//! The playground's socket server. It has a thread of its own, and ends with the process.
+//! The playground's WebSocket server. It runs on its own thread until the process exits.
 
 use std::{thread, time::Duration};
 
@@ -14,20 +14,22 @@ use super::run::Session;
 use crate::{output::print_error, serve::system_error};
 
 const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
-/// Each start issues a ticket, and with `--data` these must not pile up.
+/// TTL of the playground's WebSocket ticket. Every start issues a new ticket, and with `--data` they must not
+/// accumulate.
 const TICKET_TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
 const TICKET_WAIT: Duration = Duration::from_secs(60);
-/// The nodes need the other files of the process.
+/// Maximum number of WebSocket connections in the playground. The nodes need the rest of the process's file
+/// descriptors.
 const SOCKETS_MAX: usize = 1_000;
 
 pub(super) struct Sockets {
     pub(super) url: String,
-    /// A ticket with all rights.
+    /// A WebSocket authentication ticket with all permissions.
     pub(super) ticket: String,
 }
 
 impl Sockets {
-    /// Starts the server on a free port, and waits until it is ready.
+    /// Starts the WebSocket server on a free port, and waits until it is ready.
     pub(super) async fn start(session: &Session, origins: Vec<String>) -> Result<Self, Failure> {
         let internal = |message: String| Failure::new(Trouble::Internal, message);
         let ticket = ticket::generate();
@@ -35,7 +37,7 @@ impl Sockets {
         put.ttl(TICKET_TTL).deadline(TICKET_WAIT).await.map_err(|error| internal(error.to_string()))?;
 
         let mut settings = Settings::new(session.cluster.url());
-        // A token in the environment is meant for another cluster.
+        // Ignore any token in the environment, which would be meant for another cluster.
         settings.token = Some(String::new());
         settings.listen = "127.0.0.1:0".to_owned();
         settings.origins = origins;
@@ -59,7 +61,7 @@ impl Sockets {
         Ok(Self { url, ticket })
     }
 
-    /// A line to paste into a shell.
+    /// Returns a shell command that exports the server's URL and ticket as environment variables.
     pub(super) fn export_line(&self) -> String {
         format!("export KV_SOCKETS={} KV_TICKET={}", self.url, self.ticket)
     }

@@ -1,4 +1,4 @@
-//! Exit statuses of commands, the same as those of `kv`.
+//! Exit statuses of playground commands, which match the exit codes of `kv`.
 
 pub(crate) const FAILURE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;

@@ -1,4 +1,4 @@
-//! Commands of the prompt on topics. A subscription goes on beside later commands, as a watch does.
+//! Playground commands for topics. Like a watch, a subscription keeps running during later commands.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -26,25 +26,25 @@ pub(super) enum Topics {
     Topic(TopicAdminCommand),
     /// Publish a message
     Publish {
-        /// The topic
+        /// The topic to publish to
         topic: String,
-        /// The message
+        /// The message to publish
         #[arg(required = true, allow_negative_numbers = true)]
         value: Vec<OsString>,
-        /// Messages with one key go to one partition
+        /// The partitioning key; messages with the same key go to the same partition
         #[arg(long)]
         key: Option<OsString>,
-        /// Nobody gets it before this time has passed
+        /// Delay delivery of the message by this long
         #[arg(long, value_name = "DURATION", value_parser = kv_client::text::duration)]
         delay: Option<Duration>,
     },
-    /// Show messages until `unwatch`
+    /// Print a topic's messages until `unwatch`
     Subscribe(Subscribe),
-    /// Take a group's next message, and acknowledge it
+    /// Receive a consumer group's next message, and acknowledge it
     Consume {
-        /// The topic
+        /// The topic to consume from
         topic: String,
-        /// The group
+        /// The name of the consumer group
         #[arg(long)]
         group: String,
     },
@@ -56,16 +56,16 @@ pub(super) enum TopicAdminCommand {
     Create(Create),
     /// List all topics
     List,
-    /// Show a topic's depth, and the progress of its groups
+    /// Show a topic's depth, and the progress of its consumer groups
     Show {
-        /// The topic
+        /// The topic to show
         topic: String,
     },
-    /// Delete a topic with its messages
+    /// Delete a topic and all its messages
     Delete {
-        /// The topic
+        /// The topic to delete
         topic: String,
-        /// Confirm it
+        /// Confirm the deletion
         #[arg(short, long, required = true)]
         yes: bool,
     },

@@ -1,4 +1,5 @@
-//! The settings of a node as flags, variables and keys of a file, and the configuration that they make.
+//! A node's settings as flags, environment variables and configuration file keys, and their conversion to the server's
+//! configuration.
 
 mod tls;
 
@@ -11,73 +12,76 @@ use serde::Deserialize;
 
 use super::{flag_values, toml_values};
 
-/// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
+/// All settings of a node. None is required by clap, so that a missing setting can be reported with a message that says
+/// what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
-    /// This node's id in --cluster.
+    /// This node's id, as listed in --cluster.
     #[arg(long, env = "KV_NODE", value_name = "ID", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     node: Option<u64>,
-    /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
+    /// The ids and peer addresses of all members: 1=host:port,2=host:port.
     ///
-    /// Empty nodes wait up to 1.5 s before they found a cluster, and found none if members of an existing one call.
+    /// Empty nodes wait up to 1.5 s before they bootstrap a cluster, and don't bootstrap if members of an existing
+    /// cluster contact them.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
-    /// Join an existing cluster through the peer addresses of any members: HOST:PORT,HOST:PORT.
+    /// Join an existing cluster through the peer addresses of any of its members: HOST:PORT,HOST:PORT.
     ///
-    /// The cluster assigns the id, so leave out --node and --cluster. After joining, the node uses these addresses only
-    /// while it can't reach some peers.
+    /// The cluster assigns the node id, so omit --node and --cluster. After joining, the node uses these addresses only
+    /// while it can't reach some of its peers.
     #[arg(long, env = "KV_JOIN", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
-    /// Peer addresses of the first nodes, the same on every node: HOST:PORT,HOST:PORT. Needs --peer and --data.
+    /// Peer addresses of the initial nodes, the same on every node: HOST:PORT,HOST:PORT. Requires --peer and --data.
     ///
-    /// The listed nodes bootstrap the cluster, and other nodes join it. An empty node replaces the silent member at its
-    /// address.
+    /// The listed nodes bootstrap the cluster, and other nodes join it. An empty node replaces the unresponsive member
+    /// that had its address.
     #[arg(long, env = "KV_PEERS", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
-    /// The cluster's id, from `kv status`. Set it after the first start, so that the node never bootstraps or joins
-    /// another cluster.
+    /// The cluster's id, as shown by `kv status`. Set it after the first start, so that the node never bootstraps or
+    /// joins another cluster.
     #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
     cluster_id: Option<String>,
-    /// The address at which peers reach this node: HOST:PORT. Needed with --peers and --join; otherwise it is the one
-    /// in --cluster.
+    /// The address that peers use to reach this node: HOST:PORT. Required with --peers and --join; otherwise it is
+    /// taken from --cluster.
     #[arg(long, env = "KV_PEER", value_name = "HOST:PORT")]
     peer: Option<String>,
-    /// Where to listen for peers, if that differs from --peer.
+    /// The address to listen on for peers, if it differs from --peer.
     #[arg(long, env = "KV_PEER_LISTEN", value_name = "HOST:PORT")]
     peer_listen: Option<String>,
-    /// Where to listen for clients [default: 127.0.0.1:7101].
+    /// The address to listen on for clients [default: 127.0.0.1:7101].
     #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT")]
     client: Option<String>,
     /// The address advertised to clients, if it differs from --client.
     #[arg(long, env = "KV_CLIENT_ADDRESS", value_name = "HOST:PORT")]
     client_address: Option<String>,
-    /// Where to listen for health checks and metrics. Without it the node serves neither.
+    /// The address to listen on for HTTP health checks and metrics. If omitted, the node serves neither.
     #[arg(long, env = "KV_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
-    /// Also serve keys at the HTTP port, under /v1/. Needs --http.
+    /// Also serve keys on the HTTP port, under /v1/. Requires --http.
     #[arg(long, env = "KV_HTTP_DATA", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     http_data: Option<bool>,
-    /// Also serve the web UI at the HTTP port. Needs --http.
+    /// Also serve the web UI on the HTTP port. Requires --http.
     #[arg(long, env = "KV_UI", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui: Option<bool>,
-    /// Add a key editor to the web UI. Needs --ui and --http-data.
+    /// Add a key editor to the web UI. Requires --ui and --http-data.
     #[arg(long, env = "KV_UI_WRITE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui_write: Option<bool>,
-    /// Send traces to this OpenTelemetry collector, by OTLP over gRPC: `http://HOST:4317`. Needs a build with the feature `traces`.
+    /// Send traces to this OpenTelemetry collector using OTLP over gRPC: `http://HOST:4317`. Requires a build with the
+    /// `traces` feature.
     #[arg(long, env = "KV_TRACES", value_name = "URL")]
     traces: Option<String>,
-    /// Further host names under which callers reach /v1/ and the web UI: NAME,NAME. IP addresses, localhost and the
-    /// hosts of this node's addresses need no entry.
+    /// Additional host names that clients use to reach /v1/ and the web UI: NAME,NAME. IP addresses, localhost and the
+    /// hosts in this node's own addresses are always allowed.
     #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_hosts: Option<String>,
@@ -85,25 +89,26 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
-    /// The data directory. Needed with --peers and --join [default: data/ID with --node].
+    /// The data directory. Required with --peers and --join [default: data/ID with --node].
     #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
+    /// Number of shards in a new cluster [default: 12]. Must be the same on all nodes, and must not be changed later,
+    /// even after splits.
     #[arg(long, env = "KV_SHARDS", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards: Option<u32>,
-    /// Number of replicas of each shard in a new cluster [default: 3]. Must stay the same on all nodes; `kv config set
-    /// replication` changes the cluster.
+    /// Number of replicas per shard in a new cluster [default: 3]. Must stay the same on all nodes; use
+    /// `kv config set replication` to change a running cluster.
     #[arg(long, env = "KV_REPLICATION", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     replication: Option<u32>,
-    /// When writes are acknowledged by default: sync or async [default: sync]. Must be the same on all nodes and can't
-    /// be changed later.
+    /// Default durability of writes, which decides when they are acknowledged: sync or async [default: sync]. Must be
+    /// the same on all nodes and can't be changed later.
     #[arg(long, env = "KV_DURABILITY", value_name = "MODE")]
     durability: Option<String>,
-    /// The node's failure domain, for placing replicas. If omitted, the node keeps its previous zone.
+    /// The node's failure domain, used for replica placement. If omitted, the node keeps its previous zone.
     ///
-    /// A node without a zone is a failure domain of its own.
+    /// A node without a zone is its own failure domain.
     #[arg(long, env = "KV_ZONE")]
     #[serde(default, deserialize_with = "toml_values::text_or_number")]
     zone: Option<String>,
@@ -112,148 +117,150 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_WEIGHT", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     weight: Option<u32>,
-    /// Allow addresses that other machines can reach, although connections are not encrypted.
+    /// Allow addresses that other machines can reach, even though connections are not encrypted.
     #[arg(long, env = "KV_INSECURE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     insecure: Option<bool>,
-    /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
+    /// This node's TLS certificate. Setting it enables TLS on all ports. The certificate, key and CA files are reloaded
+    /// when they change.
     #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// The private key of the certificate.
+    /// The private key for --tls-cert.
     #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
     tls_key: Option<PathBuf>,
-    /// The CAs that sign the certificates of nodes and clients, in one file.
+    /// A file with the CA certificates that sign node and client certificates.
     #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// off, accept or require [default: require with --tls-cert]. With accept the node also takes and opens connections
-    /// without TLS, so that a running cluster can change over.
+    /// TLS mode: off, accept or require [default: require with --tls-cert]. With accept, the node also accepts and
+    /// opens plaintext connections, so that a running cluster can migrate to TLS.
     #[arg(long, env = "KV_TLS_MODE", value_name = "MODE")]
     tls_mode: Option<String>,
     /// Whether clients need a certificate (mutual TLS): or-token (a certificate or a token), required, optional or off
     /// [default: or-token with --tls-cert].
     #[arg(long, env = "KV_CLIENT_CERTIFICATES", value_name = "MODE")]
     client_certificates: Option<String>,
-    /// A file for the audit log, or stdout [default: none].
+    /// Write the audit log to this file, or to standard output if the value is stdout [default: none].
     #[arg(long, env = "KV_AUDIT_LOG", value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// What to audit: acts (administrative actions), writes or reads. Each includes those before it. Denied calls are
-    /// always logged [default: acts].
+    /// What to audit: acts (administrative actions), writes or reads. Each level includes the previous ones. Denied
+    /// requests are always logged [default: acts].
     #[arg(long, env = "KV_AUDIT", value_name = "LEVEL")]
     audit: Option<String>,
-    /// Keep new features and formats off until `kv upgrade finish`, so that upgraded nodes can be rolled back.
+    /// Keep new features and formats disabled until `kv upgrade finish`, so that upgraded nodes can be rolled back.
     #[arg(long, env = "KV_HOLD_LEVEL", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     hold_level: Option<bool>,
-    /// After a signal to stop, report not ready but keep serving for this long, so that load balancers drop the node
-    /// first [default: 0].
+    /// After a shutdown signal, report not ready but keep serving for this long, so that load balancers can remove the
+    /// node first [default: 0].
     #[arg(long, env = "KV_STOP_DELAY_MS", value_name = "MS", value_parser = flag_values::whole_millis::<u32>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     stop_delay_ms: Option<u32>,
-    /// What to log: error, warn, info, debug, or a filter [default: info].
+    /// The log level: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
-    /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
+    /// Length of a Raft tick in milliseconds [default: 50]. Should be the same on all nodes.
     #[arg(long, env = "KV_TICK_MS", value_name = "MS", value_parser = flag_values::whole_millis::<u64>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     tick_ms: Option<u64>,
-    /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
+    /// Interval between a leader's heartbeats, in ticks [default: 2]. Should be the same on all nodes.
     #[arg(long, env = "KV_HEARTBEAT_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     heartbeat_ticks: Option<u64>,
-    /// Ticks without a heartbeat after which a follower starts an election; it waits at random for up to twice as long
-    /// [default: 10]. Should be the same on all nodes.
+    /// Election timeout in ticks. A follower starts an election after a random time between one and two timeouts
+    /// without a heartbeat [default: 10]. Should be the same on all nodes.
     #[arg(long, env = "KV_ELECTION_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     election_ticks: Option<u64>,
-    /// Answer linearizable reads without asking the followers each time. Reads can then be stale if a node's clock runs
-    /// 1.5 times as fast as another's, or pauses with its virtual machine. Set it on all nodes.
+    /// Serve linearizable reads under a leader lease, without contacting the followers each time. Reads can then be
+    /// stale if one node's clock runs 1.5 times as fast as another's, or pauses with its virtual machine. Set it on all
+    /// nodes.
     #[arg(long, env = "KV_READ_LEASE", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     read_lease: Option<bool>,
-    /// Ticks after which written data goes into a checkpoint [default: 1200].
+    /// Number of ticks after which written data is flushed to a checkpoint [default: 1200].
     #[arg(long, env = "KV_CHECKPOINT_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
-    /// Free disk space below which puts are refused; deletes are refused below half of it [default: 256MiB].
+    /// Free disk space below which puts are rejected. Deletes are rejected below half of this value [default: 256MiB].
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
-    /// Beside the reserve, keep room for a compaction of the largest shard, so that deletes can free a full disk
-    /// [default: true, unless the reserve is below 256MiB].
+    /// In addition to the disk reserve, keep enough free space to compact the largest shard, so that deletes can free
+    /// up a full disk [default: true, unless the reserve is below 256MiB].
     #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     merge_room: Option<bool>,
-    /// Write new checkpoint files without compression. That takes less CPU and more disk space.
+    /// Write new checkpoint files without compression. This uses less CPU but more disk space.
     #[arg(long, env = "KV_NO_COMPRESSION", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
-    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB]. Unless you lower
-    /// it, a lost replica is replaced at 128MiB or more. A new replica verifies its files at four times this rate.
-    /// A shard that is being written moves faster, by twice the rate of its writes.
+    /// Maximum bytes per second that this node sends to new replicas; 0 for no limit [default: 32MiB]. Unless you lower
+    /// it, lost replicas are replaced at 128MiB per second or more. A new replica verifies its files at four times this
+    /// rate. For a shard that is receiving writes, the limit is raised by twice its write rate.
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
-    /// A shard with more bytes of keys and values is split; 0 for never [default: 4GiB]. Should be the same on all
+    /// Split a shard when its keys and values exceed this size; 0 for never [default: 4GiB]. Should be the same on all
     /// nodes.
     #[arg(long, env = "KV_SPLIT_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     split_bytes: Option<u64>,
-    /// A cluster that gains nodes splits shards until it has this many for each node; 0 for never [default: 4]. Should
+    /// When the cluster gains nodes, split shards until there are this many per node; 0 for never [default: 4]. Should
     /// be the same on all nodes.
     #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
-    /// Has no effect: sled, redb and files all mean the one engine [default: sled].
+    /// Has no effect: sled, redb and files all select the same storage engine [default: sled].
     #[arg(long, env = "KV_ENGINE", hide = true)]
     engine: Option<String>,
-    /// Nodes that this process runs, 1 to 64. Raise it only if a node's event loop fills a core while others are idle
-    /// [default: 1].
+    /// Number of nodes to run in this process, from 1 to 64. Raise it only if a node's event loop saturates one core
+    /// while others are idle [default: 1].
     ///
-    /// The nodes take consecutive ports for peers and clients, get a subdirectory each, and share the memory budget.
-    /// Lowering the number removes no node.
+    /// The nodes use consecutive peer and client ports, get one subdirectory each, and share the memory budget.
+    /// Lowering the number doesn't remove any nodes.
     #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = flag_values::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
-    /// Has no effect: --members uses more cores [default: 1].
+    /// Has no effect. To use more cores, set --members [default: 1].
     #[arg(long, env = "KV_LOOPS", hide = true, value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
-    /// Approximate memory budget of the process, as in 512MiB [default: half of the memory of the cgroup or the
+    /// Approximate memory budget of the process, for example 512MiB [default: half of the memory of the cgroup or the
     /// machine].
     ///
-    /// Near its limits a node slows writers down, and at the limits it refuses writes as overloaded. With more memory
-    /// it writes checkpoints less often, and caches more records.
+    /// A node throttles writes as it nears its memory limits, and rejects them as overloaded at the limits. With more
+    /// memory, it writes checkpoints less often and caches more records.
     #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
-    /// Memory for responses that clients have not read. Above it the client with the most unread bytes loses
-    /// its stream and has to open a new one [default: 256MiB, or less with little memory].
+    /// Memory limit for responses that clients haven't read yet. Above the limit, the stream of the client with the
+    /// most unread bytes is closed, and that client must open a new one [default: 256MiB, or less with little memory].
     #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     unread_bytes_max: Option<usize>,
-    /// Memory for recent changes. A watch that falls further behind reads all its keys again [default:
-    /// 64MiB, or less with little memory].
+    /// Memory for the history of recent changes. A watch that falls further behind must read all its keys again
+    /// [default: 64MiB, or less with little memory].
     #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     watch_history_bytes: Option<usize>,
-    /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
-    /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
+    /// Maximum number of client connections, capped at half of the process's open file limit. At the limit, idle
+    /// connections are closed to admit new ones; if none are idle, new connections are refused [default: 10000].
     #[arg(long, env = "KV_CONNECTIONS_MAX", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     connections_max: Option<usize>,
-    /// Limit of connections to the HTTP port, as far as the process may open files for them [default: 256, or with
+    /// Maximum number of connections to the HTTP port, capped by the process's open file limit [default: 256, or with
     /// --http-data 8 for each MiB of the memory budget, up to 10000].
     #[arg(long, env = "KV_HTTP_CONNECTIONS_MAX", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     http_connections_max: Option<usize>,
 }
 
-/// Takes each key from the first source that has it.
+/// Merges two `Keys`, taking each listed field from the first one that sets it.
 macro_rules! first_of {
     ($one:ident, $other:ident; $($key:ident),*) => {
         Keys { $($key: $one.$key.or($other.$key)),* }
@@ -261,7 +268,7 @@ macro_rules! first_of {
 }
 
 impl Keys {
-    /// These keys, with those of `other` where they lack one.
+    /// Fills in every setting that is unset in `self` from `other`.
     pub(super) fn or(self, other: Self) -> Self {
         first_of!(self, other;
             peers, cluster_id, hold_level, stop_delay_ms,
@@ -272,7 +279,8 @@ impl Keys {
             move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
     }
 
-    /// The keys with their texts, words and paths as they were meant.
+    /// Normalizes the text, keyword and path settings, removing artefacts of typing and pasting such as stray quotes
+    /// and whitespace.
     pub(super) fn normalized(mut self) -> Self {
         let texts = [
             &mut self.peers,
@@ -297,28 +305,28 @@ impl Keys {
             *key = key.take().map(flag_values::path);
         }
 
-        // An empty variable must not hide the zone in the file.
+        // An empty environment variable must not override the zone in the file.
         self.zone = self.zone.filter(|zone| !zone.is_empty());
         self.cluster_id = self.cluster_id.filter(|id| !id.is_empty());
         self
     }
 
-    /// The log level or filter.
+    /// Returns the log level or filter, which defaults to `info`.
     pub(crate) fn log_level(&self) -> &str {
         self.log_level.as_deref().unwrap_or("info")
     }
 
-    /// The least number of members in this process.
+    /// Returns the minimum number of cluster members to run in this process.
     pub(crate) fn members(&self) -> u16 {
         self.members.unwrap_or(1)
     }
 
-    /// The time from a signal to the shutdown.
+    /// Returns the delay between a shutdown signal and the start of the shutdown.
     pub(crate) fn stop_delay(&self) -> Duration {
         Duration::from_millis(self.stop_delay_ms.unwrap_or(0).into())
     }
 
-    /// A configuration that says to which cluster the node belongs, and where its data is.
+    /// Builds a configuration with only the node's id, the cluster that it belongs to, and its data directory.
     fn base_config(&self) -> Result<Config, Failure> {
         let join = parse_addresses("join", self.join.as_deref())?;
         let peers = parse_addresses("peers", self.peers.as_deref())?;
@@ -347,8 +355,8 @@ impl Keys {
 
         let data = match &self.data {
             Some(data) => data.clone(),
-            // A default would depend on the working directory. Started from another one, the node would be empty, and
-            // would replace the real member or found a second cluster.
+            // A default would depend on the working directory. If started from a different one, the node would be
+            // empty, and would replace the real member or bootstrap a second cluster.
             None if node == NodeId(0) => {
                 return Err(config_error(
                     "no data directory is given; with --peers or --join, pass `--data DIR`. If this node has run with \
@@ -362,7 +370,7 @@ impl Keys {
         Ok(Config { join, peers, cluster_id, listens_before_founding: true, ..Config::new(node, members, data) })
     }
 
-    /// The server's configuration.
+    /// Converts the settings to the server's configuration, filling in defaults.
     pub(crate) fn config(self) -> Result<Config, Failure> {
         let mut config = self.base_config()?;
         config.tls = self.tls()?;

@@ -1,4 +1,4 @@
-//! The settings of TLS and of the audit log, from their keys.
+//! Builds the TLS and audit log configuration from a node's settings.
 
 use kv_server::{
     AuditLog, Audited, Failure,
@@ -22,8 +22,8 @@ impl Keys {
         Ok(log.map(|file| AuditLog::new(Some(file).filter(|file| file.as_os_str() != "stdout"), audited)))
     }
 
-    /// `None` if no key asks for TLS. Keys that ask for a part of it are a mistake, so that no node runs unprotected by
-    /// accident.
+    /// Returns the TLS configuration, or `None` if TLS is off or not configured. Incomplete TLS settings are an error,
+    /// so that a node never runs unprotected by accident.
     pub(in crate::cli) fn tls(&self) -> Result<Option<TlsConfig>, Failure> {
         let mode = match self.tls_mode.as_deref() {
             None => None,
