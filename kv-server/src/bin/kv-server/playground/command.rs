@@ -1,8 +1,8 @@
 //! Parses the commands of the playground's prompt.
 //!
-//! Commands that share their options with `kv` are split into words and parsed by clap, as [`Data`]. That doesn't work
-//! for `put`, `get` and `del KEY`, which take the rest of the line verbatim, including spaces, dashes, backslashes and
-//! `#`. This module parses those by hand, along with the cluster commands, which have no options.
+//! Commands that share their options with `kv` are split into words and parsed by clap, as [`DataCommand`]. That
+//! doesn't work for `put`, `get` and `del KEY`, which take the rest of the line verbatim, including spaces, dashes,
+//! backslashes and `#`. This module parses those by hand, along with the cluster commands, which have no options.
 
 use std::time::Duration;
 
