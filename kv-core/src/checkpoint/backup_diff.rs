@@ -1,10 +1,12 @@
-//! Finds the keys that differ between two backups of one cluster, for an undo.
+//! Finds the keys that differ between two backups of the same cluster, so that the changes can be undone.
 //!
-//! Shards only ever split. So each shard of the later backup is merged with the one earlier shard that contains its arc.
+//! Shards split but never merge, so each shard of the later backup lies within the arc (hash range) of exactly one
+//! earlier shard. The two are compared with a merge join.
 //!
-//! The merge also verifies both shards, so most are read only once. But which locks are committed is known only after
-//! all shards are read. So a caller compares all shards, [unites](BackupDiff::absorb) the results, and then compares
-//! again those that [have committed locks](BackupDiff::has_committed_locks).
+//! The comparison also verifies both shards, so most shards are read only once. However, which transaction locks are
+//! committed is known only after all shards have been read. A caller therefore compares all shards,
+//! [combines](BackupDiff::absorb) the results, and then repeats the comparison for the shards that [have committed
+//! locks](BackupDiff::has_committed_locks).
 
 use std::cmp::Ordering;
 
@@ -16,22 +18,23 @@ use crate::{
     storage::disk::FileSource,
 };
 
-/// Rounding alone can move a deadline by this much, since backups report times to live in whole milliseconds.
+/// Tolerance when comparing expiry deadlines. Backups report TTLs in whole milliseconds, so rounding alone can move a
+/// deadline by this much.
 const ROUNDING_MILLIS: u64 = 2;
 
-/// A key that only one backup has, that has two values, or that has a time to live in only one backup. With
-/// [`BackupDiff::with_deadlines`], also a key whose time to live was shortened or extended.
+/// A key that differs between two backups: it exists in only one of them, has different values, or has a TTL in only
+/// one of them. With [`BackupDiff::with_deadlines`], a shortened or extended TTL also counts as a difference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// The key.
+    /// The key that differs between the two backups.
     pub key: Key,
-    /// Its entry in the earlier backup.
+    /// The key's entry in the earlier backup, or `None` if the key is absent there.
     pub earlier: Option<BackupEntry>,
-    /// Its entry in the later one.
+    /// The key's entry in the later backup, or `None` if the key is absent there.
     pub later: Option<BackupEntry>,
 }
 
-/// A comparison of the keys with a prefix, and the locks that it knows of.
+/// Compares the keys under a prefix in two backups. Holds the transaction locks collected from both backups so far.
 #[derive(Debug)]
 pub struct BackupDiff {
     prefix: Bytes,
@@ -42,30 +45,30 @@ pub struct BackupDiff {
 }
 
 impl BackupDiff {
-    /// A comparison that knows of no locks yet.
+    /// Creates a comparison of the keys under `prefix`, with no transaction locks collected yet.
     #[must_use]
     pub fn new(prefix: Bytes) -> Self {
         let (earlier, later) = Default::default();
         Self { prefix, compares_deadlines: false, has_keys: false, earlier, later }
     }
 
-    /// Also reports the keys that have a time to live in both backups, but expire at different times.
+    /// Makes the comparison also report keys that have a TTL in both backups but expire at different times.
     #[must_use]
     pub fn with_deadlines(self) -> Self {
         Self { compares_deadlines: true, ..self }
     }
 
-    /// Returns whether either backup has a key with the prefix, in the shards that were compared.
+    /// Returns whether the shards compared so far contain any key with the prefix, in either backup.
     #[must_use]
     pub fn has_keys(&self) -> bool {
         self.has_keys
     }
 
-    /// Gives the differences in the later shard's arc, ascending by key, and proves the hashes and digests of both shards.
-    /// Returns the locks that it has met.
+    /// Calls `give` for each difference within the later shard's arc, in key order, and verifies the file hashes and
+    /// digests of both shards. Returns a new comparison that holds the transaction locks found along the way.
     ///
     /// # Errors
-    /// The place of the damage, for people.
+    /// Returns a human-readable description of where a backup is corrupt.
     pub fn compare(
         &self,
         (earlier_files, earlier_shard): (&mut dyn FileSource, &BackupShard),
@@ -103,27 +106,30 @@ impl BackupDiff {
             }
         }
 
-        // A shard that has split is read once for each part. Only the first part reports its locks.
+        // An earlier shard that has since split is read once per resulting shard. Only the first of those reads reports
+        // its locks.
         let is_first_part = earlier_shard.arc.map(|arc| arc.first) == later_shard.arc.map(|arc| arc.first);
         let earlier = if is_first_part { earlier_entries.seen_locks } else { BackupReader::default() };
         Ok(Self { prefix: self.prefix.clone(), has_keys, earlier, later: later_entries.seen_locks, ..*self })
     }
 
-    /// Adds the locks that the comparison of a shard has met.
+    /// Adds the transaction locks that were found while comparing one shard.
     pub fn absorb(&mut self, other: Self) {
         self.has_keys |= other.has_keys;
         self.earlier.absorb(other.earlier);
         self.later.absorb(other.later);
     }
 
-    /// Whether either backup has a committed write in this shard's arc that is still in its lock.
+    /// Returns whether either backup has a committed transactional write in the shard's arc that is still stored in its
+    /// lock, not yet applied to the key.
     #[must_use]
     pub fn has_committed_locks(&self, later_shard: &BackupShard) -> bool {
         [&self.earlier, &self.later].iter().any(|reader| !reader.committed_locks(later_shard, &self.prefix).is_empty())
     }
 }
 
-/// Returns whether a key has a time to live in both backups, and the elapsed time does not explain their difference.
+/// Returns whether a key has a TTL in both backups, and the two TTLs differ by something other than the time elapsed
+/// between the backups.
 fn has_deadline_moved(earlier: Option<&BackupEntry>, later: Option<&BackupEntry>, elapsed_millis: u64) -> bool {
     let left_millis = |found: Option<&BackupEntry>| Some(found?.ttl?.millis());
     left_millis(earlier)
@@ -131,7 +137,8 @@ fn has_deadline_moved(earlier: Option<&BackupEntry>, later: Option<&BackupEntry>
         .is_some_and(|(earlier, later)| earlier.saturating_sub(elapsed_millis).abs_diff(later) > ROUNDING_MILLIS)
 }
 
-/// Revisions can't stand for this: a time to live is set without a new one, and a put may repeat a value.
+/// Returns the parts of an entry that a diff compares: the value, and whether it has a TTL. Comparing revisions would
+/// not work, because setting a TTL doesn't create a new revision, and a put may write the same value again.
 fn comparable_state(found: &BackupEntry) -> (&Bytes, bool) {
     (found.entry.value.as_bytes(), found.ttl.is_some())
 }

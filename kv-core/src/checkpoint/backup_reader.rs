@@ -1,8 +1,8 @@
-//! Reads the entries of a backup from its checkpoint files, without a node.
+//! Reads a backup's entries directly from its checkpoint files, without a running node.
 //!
-//! A committed write may still be in its lock, and only the list of another shard says that it is committed. So a first
-//! pass [verifies](BackupReader::verify_shard) all shards, and collects their locks. A second one gives the
-//! [entries](BackupReader::entries).
+//! A committed transactional write may still be stored in its lock, and only another shard's commit list shows that it
+//! committed. Reading therefore takes two passes. The first [verifies](BackupReader::verify_shard) all shards and
+//! collects their locks. The second yields the [entries](BackupReader::entries).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,49 +34,53 @@ use crate::{
     storage::disk::FileSource,
 };
 
-/// The directory in which the reader looks for files.
+/// The directory in which the backup reader looks for checkpoint files.
 pub const BACKUP_DIRECTORY: &str = "files";
 
-/// One shard of a backup.
+/// Describes one shard's checkpoint in a backup.
 #[derive(Clone, Debug)]
 pub struct BackupShard {
-    /// Its arc; `None` for the meta shard.
+    /// The shard's arc (hash range), or `None` for the meta shard.
     pub arc: Option<Arc>,
-    /// Its time at the mark.
+    /// The shard's log time at the checkpoint that was backed up.
     pub time: LogTime,
-    /// The digest of its state.
+    /// The digest of the shard's state.
     pub digest: Digest,
-    /// The names of its files, the oldest first.
+    /// The names of the shard's checkpoint files, oldest first.
     pub files: Vec<String>,
 }
 
-/// An entry of a backup.
+/// A key-value entry read from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupEntry {
-    /// The key.
+    /// The entry's key.
     pub key: Key,
-    /// Its value, and its revision in the cluster that was backed up.
+    /// The key's value, and its revision in the cluster that was backed up.
     pub entry: Entry,
-    /// The time that it had left; a millisecond if it was due.
+    /// The key's remaining TTL at the time of the backup, if it had one. One millisecond if the key was already due to
+    /// expire.
     pub ttl: Option<Ttl>,
 }
 
-/// The result of the first pass. It holds the locks of all shards in memory: at most 16 MiB for each.
+/// Reads the entries of a backup, using the transaction locks collected in a first pass over all shards. The locks are
+/// held in memory, up to 16 MiB per shard.
 #[derive(Debug, Default)]
 pub struct BackupReader {
     locks: Vec<KeyLock>,
     commit_list: BTreeSet<(Position, LockId)>,
-    /// The users of the cluster.
+    /// The users of the backed-up cluster.
     pub users: Users,
-    /// The number of keys, without those that transactions were just creating or deleting.
+    /// Number of keys stored in the verified shards. Keys that in-flight transactions were creating or deleting are
+    /// counted as they were before those transactions.
     pub keys: u64,
 }
 
 impl BackupReader {
-    /// Reads all files of a shard, and proves their hashes and the digest.
+    /// Reads all of a shard's files, verifies their hashes and the shard's digest, and collects the shard's transaction
+    /// locks.
     ///
     /// # Errors
-    /// The place of the damage, for people.
+    /// Returns a human-readable description of where the backup is corrupt.
     pub fn verify_shard(&mut self, files: &mut dyn FileSource, shard: &BackupShard) -> Result<(), String> {
         let mut records = Records::open(files, shard)?;
         while let Some((key, record)) = records.next(files)? {
@@ -89,19 +93,19 @@ impl BackupReader {
         if shard.own_key(SPACE_ENTRIES, key).is_some() {
             self.keys += decode_record(record).map(|_| 1)?;
         } else if let Some(name) = shard.own_key(SPACE_LOCKS, key) {
-            // Copies, so that no lock keeps a whole buffer alive.
+            // Copy the bytes so that a lock doesn't keep a whole read buffer alive.
             self.locks.push(KeyLock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
         } else if is_users_key(key) {
             self.users = Users::decode(record)?;
         }
 
-        // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
-        // that has the primary key is believed.
+        // After a split, the parent's files may still contain a stale copy of the child's commit list. Trust only the
+        // shard that owns the transaction's primary key.
         self.commit_list.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.has(*primary)));
         Ok(())
     }
 
-    /// Adds what another reader has collected from other shards.
+    /// Merges in the locks, commit lists, key count and users that another reader collected from other shards.
     pub fn absorb(&mut self, other: Self) {
         self.locks.extend(other.locks);
         self.commit_list.extend(other.commit_list);
@@ -111,17 +115,17 @@ impl BackupReader {
         }
     }
 
-    /// The keys that transactions were writing whose primary shard is this one. Whether they have committed is
-    /// known only once that shard is verified. Until then, [`Self::entries`] gives the values of before.
+    /// Returns the keys being written by transactions whose primary shard is `primary`. Whether those transactions
+    /// committed is known only once that shard is verified. Until then, [`Self::entries`] yields the keys' old values.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
         let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
         writes.filter(|lock| primary.has(lock.owner.primary)).map(|lock| &lock.key)
     }
 
-    /// Gives each entry of a shard once, ascending by key. All shards must be verified first.
+    /// Calls `give` once for each entry of a shard, in key order. All shards must have been verified first.
     ///
     /// # Errors
-    /// The place of the damage, for people.
+    /// Returns a human-readable description of where the backup is corrupt.
     pub fn entries(
         &self,
         files: &mut dyn FileSource,
@@ -135,25 +139,26 @@ impl BackupReader {
         Ok(())
     }
 
-    /// The committed locks in a shard's arc whose keys have a prefix.
+    /// Returns the locks of committed transactions whose keys lie in the shard's arc and start with `prefix`.
     pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
-        // A lock is committed exactly if the list of its primary shard has it. The keys of all other locks keep their
-        // old values.
+        // A lock is committed if and only if it is in its primary shard's commit list. Keys under any other lock keep
+        // their old values.
         let is_committed = |lock: &&KeyLock| self.commit_list.contains(&(lock.owner.primary, lock.id()));
         let is_wanted = |lock: &&KeyLock| shard.has(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
         self.locks.iter().filter(is_wanted).filter(is_committed).map(|lock| (&lock.key, lock)).collect()
     }
 }
 
-/// A shard's entries with a prefix, ascending by key, as they are after the writes of the committed locks.
+/// Iterates over a shard's entries under a prefix, in key order, with the writes from committed transaction locks
+/// applied.
 pub(super) struct Entries<'a> {
     shard: &'a BackupShard,
     prefix: &'a [u8],
     records: Records,
     committed: BTreeMap<&'a Key, &'a KeyLock>,
-    /// A stored entry that waits for the locks of lower keys.
+    /// The next stored entry, held back until the committed locks on smaller keys have been processed.
     stored: Option<BackupEntry>,
-    /// The locks and the commit list among the records so far.
+    /// The transaction locks and commit list entries found in the records read so far.
     pub(super) seen_locks: BackupReader,
 }
 
@@ -169,7 +174,7 @@ impl<'a> Entries<'a> {
         Ok(Self { shard, prefix, records, committed, stored: None, seen_locks: BackupReader::default() })
     }
 
-    /// `None` means that the whole shard is read and proven.
+    /// Returns the next entry, or `None` once the whole shard has been read and verified.
     pub(super) fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<BackupEntry>, String> {
         loop {
             while self.stored.is_none()
@@ -205,7 +210,8 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// The entry that a listed lock leaves of a key with this time to live. Only locks that put or delete are listed.
+/// Returns the entry that results from applying a committed lock to a key whose previous TTL was `old_ttl`, or `None`
+/// if the lock deletes the key. Commit lists contain only locks that put or delete.
 fn entry_written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
     let Intent::Put(value, lifetime) = &lock.intent else { return None };
     let ttl = if *lifetime == Lifetime::Kept { old_ttl } else { lifetime.ttl() };
@@ -213,27 +219,28 @@ fn entry_written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry>
 }
 
 impl BackupShard {
-    /// Whether a shard of a later backup is this one, or has split off it.
+    /// Returns whether `later`, a shard of a later backup, is this shard or was split off from it.
     #[must_use]
     pub fn contains(&self, later: &Self) -> bool {
         later.arc.map_or(self.arc.is_none(), |arc| self.has(arc.first) && self.has(arc.last))
     }
 
-    /// Files also have records of split children, which have moved on since.
+    /// Returns whether the shard owns a ring position. A shard's files may also contain stale records that now belong
+    /// to its split children.
     pub(super) fn has(&self, position: Position) -> bool {
         self.arc.is_some_and(|own| own.contains(position))
     }
 
-    /// The user's key in a record's key, if that is of this space and in the arc.
+    /// Extracts the user key from a record key, if the record is in key space `space` and belongs to this shard's arc.
     fn own_key(&self, space: u8, key: &Bytes) -> Option<Bytes> {
         (key.first() == Some(&space) && self.has(ring::position(&key[1..]))).then(|| key.slice(1..))
     }
 }
 
-/// The live records of a shard's files, ascending.
+/// Iterates over the live records in a shard's checkpoint files, in key order.
 struct Records {
     merged: MergedReader,
-    /// The rest of the last slice, with the next record at its end.
+    /// The unconsumed records of the last batch, reversed so that the next record is at the end.
     slice: Vec<(Bytes, Bytes)>,
     is_verified: bool,
 }
@@ -264,17 +271,18 @@ impl Records {
     }
 }
 
-/// Checks a file while it is copied, since it may have rotted on its node.
+/// Verifies a checkpoint file's hash while the file is being copied, since it may have been corrupted on the source
+/// node.
 pub struct FileHashVerifier {
     hasher: XxHash3_128,
-    /// Bytes that the hash covers and that are still to come.
+    /// Number of bytes covered by the hash that have not arrived yet.
     remaining_bytes: u64,
     end: Vec<u8>,
     hash: u128,
 }
 
 impl FileHashVerifier {
-    /// The check of a file of which nothing has come yet.
+    /// Creates a verifier for `file`, whose bytes must then be passed in from the start.
     #[must_use]
     pub fn new(file: &FileDescription) -> Self {
         Self {
@@ -285,7 +293,7 @@ impl FileHashVerifier {
         }
     }
 
-    /// Takes the next piece.
+    /// Feeds the next chunk of the file into the verifier.
     pub fn update(&mut self, piece: &[u8]) {
         let (covered, end) = piece.split_at(self.remaining_bytes.min(piece.len() as u64) as usize);
         self.hasher.write(covered);
@@ -293,7 +301,7 @@ impl FileHashVerifier {
         self.end.extend_from_slice(end);
     }
 
-    /// Whether the pieces are the file.
+    /// Returns whether the chunks received so far form the complete, uncorrupted file.
     #[must_use]
     pub fn is_intact(&self) -> bool {
         self.hasher.finish_128() == self.hash && self.end == self.hash.to_le_bytes()

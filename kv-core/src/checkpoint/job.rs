@@ -1,7 +1,7 @@
-//! Jobs that a node's turn gives to the checkpoint thread, and the events that come back.
+//! The jobs that a node's event loop submits to the checkpoint thread, and the events that the thread sends back.
 //!
-//! Jobs of one replica run in the order in which they were given. If the disk fails during a job, the thread reports
-//! [`CheckpointEvent::DiskFailed`] and the process stops, because the content of the disk is then unknown.
+//! Jobs for the same replica run in submission order. If the disk fails during a job, the thread reports
+//! [`CheckpointEvent::DiskFailed`] and the process exits, because the disk's contents are then unknown.
 
 use bytes::Bytes;
 
@@ -21,24 +21,24 @@ use crate::{
     storage::log::record::{Install, StagingId},
 };
 
-/// The files of one checkpoint: a base and its deltas, the oldest first.
+/// Lists the files that make up one checkpoint: a base and its deltas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
-    /// The files.
+    /// The checkpoint's base file and deltas, oldest first.
     pub files: Vec<FileDescription>,
-    /// The index of the checkpoint.
+    /// The Raft log index at which the checkpoint was taken.
     pub index: LogIndex,
-    /// The term of that index.
+    /// The Raft term of the log entry at the checkpoint's index.
     pub term: Term,
-    /// The digest of the state at that index.
+    /// The digest of the checkpointed state.
     pub digest: Digest,
 }
 
-/// Most files in a manifest; a longer one from a peer is refused.
+/// Maximum number of files in a manifest. A longer manifest from a peer is rejected.
 pub const MANIFEST_FILES_MAX: usize = 64;
 
 impl Manifest {
-    /// The id of the staging directory for exactly these files.
+    /// Returns the id of the staging directory for this manifest, derived from its digest, index and file hashes.
     #[must_use]
     pub fn staging(&self) -> StagingId {
         let mut bytes = Vec::new();
@@ -51,458 +51,471 @@ impl Manifest {
     }
 }
 
-/// Work for the checkpoint thread.
+/// A job for the checkpoint thread. Most jobs report their result as a [`CheckpointEvent`].
 #[derive(Clone, Debug)]
 pub enum CheckpointJob {
-    /// Loads a replica's newest intact checkpoint into its key index. First completes an install whose files are still
-    /// in staging, if one is given. Ends in `Loaded`, `LoadFailed` or `LoadDeferred`.
+    /// Loads a replica's newest intact checkpoint into its key index. If `install` is given and its files are still in
+    /// staging, first completes that snapshot install. Completes with `Loaded`, `LoadFailed` or `LoadDeferred`.
     Load {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint should be loaded.
         replica: ReplicaId,
-        /// The least index of a useful checkpoint: the log up to this index has been given up.
+        /// The minimum index of a usable checkpoint. The Raft log has been truncated up to this index.
         at_least: LogIndex,
-        /// The newest install in the log.
+        /// The most recent snapshot install recorded in the WAL, if any.
         install: Option<Install>,
-        /// The state to start from if no checkpoint is useful. Only given while no log has been given up.
+        /// The state to start from if there is no usable checkpoint. Set only if the Raft log has never been truncated.
         initial: Option<StateHeader>,
     },
-    /// Writes a checkpoint. Computes the digest, writes and syncs the delta file and reads it back (`Durable`), gives
-    /// the file to the tree (`Inserted`), and merges files if that is due. The checkpoint is based
-    /// on the replica's previous one, which the worker has known since `Loaded`. On a full disk the job ends in
-    /// `NoSpace`.
+    /// Writes a checkpoint on top of the replica's previous one, which the worker has tracked since `Loaded`. Computes
+    /// the digest, writes the delta file, fsyncs it and reads it back (`Durable`), attaches the file to the key index
+    /// (`Inserted`), and queues a compaction if one is due. Completes with `NoSpace` if the disk is full.
     Write {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose state is being checkpointed.
         replica: ReplicaId,
-        /// The records changed since the previous checkpoint.
+        /// The frozen memtable with the records changed since the previous checkpoint.
         table: FrozenMemtable,
-        /// The part of the state outside its records.
+        /// The state header: everything in the replica's state other than its records.
         header: StateHeader,
     },
-    /// A majority of the shard's voters has the same state at this checkpoint's index. The checkpoint may now be given
-    /// to peers, and merged with the files that it is based on. Unconfirmed checkpoints never leave the node. Ends in
-    /// `Confirmed` once this is durably noted.
+    /// Records that a quorum of the shard's voters has the same state at this checkpoint's index. The checkpoint can
+    /// then be sent to peers, and compacted with the files that it is based on. Unconfirmed checkpoints never leave the
+    /// node. Completes with `Confirmed` once the confirmation is durable.
     Confirmed {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint was confirmed.
         replica: ReplicaId,
-        /// The checkpoint's index.
+        /// The log index of the confirmed checkpoint.
         index: LogIndex,
-        /// Its digest.
+        /// The state digest that the quorum agreed on.
         digest: Digest,
     },
-    /// Frees a memtable whose records are in the tree, or that a pin needs no more, so that no turn has to spend time
-    /// on it. Has no event. The memtable no longer counts as memory of memtables.
+    /// Frees a memtable on the checkpoint thread, so that the event loop doesn't spend time on it. The memtable's
+    /// records are already in the key index, or the pin that held it was released. The memtable no longer counts
+    /// towards memtable memory. Produces no event.
     Free {
-        /// The memtable. This is the last reference to it, unless a pin shares it.
+        /// The memtable to free. This is the last reference to it, unless a snapshot pin shares it.
         table: FrozenMemtable,
     },
-    /// Frees the pins of a snapshot, and removes their trees. Ends with [`CheckpointEvent::Unpinned`].
+    /// Frees the pins (retained shard states) of a read snapshot, and removes their trees from the key index. Completes
+    /// with [`CheckpointEvent::Unpinned`].
     Unpin {
-        /// The pins; at least one.
+        /// The pins to free. Never empty.
         pins: Vec<Pin>,
     },
-    /// Removes all checkpoints of a replica, because a majority has another state. Files of an install in staging are
-    /// kept.
+    /// Removes all checkpoints of a replica whose state has diverged from the quorum's. The staged files of a snapshot
+    /// install are kept.
     RemoveCheckpoints {
-        /// The replica.
+        /// The replica whose checkpoints should be removed.
         replica: ReplicaId,
     },
-    /// Removes everything of a replica that was removed from its group: checkpoints, staging directories and tree. Its
-    /// tombstone must be synced before, if the log ever had it. Ends in `Destroyed`, also if there is nothing.
+    /// Deletes the checkpoints, staging directories and key index of a replica that was removed from its Raft group. If
+    /// the WAL ever contained the replica, the replica's tombstone must be fsynced first. Completes with `Destroyed`,
+    /// even if there was nothing to delete.
     Destroy {
-        /// The replica.
+        /// The replica to delete.
         replica: ReplicaId,
     },
-    /// Copies what a replica of a shard will have that is about to be split off. Ends in `Prepared` or
-    /// `SplitCopyFailed`.
+    /// Prepares a planned shard split by copying the future child's records from the parent in advance. Completes with
+    /// `Prepared` or `SplitCopyFailed`.
     Prepare {
-        /// The replica here of the shard that is to be split.
+        /// The local replica of the shard that will be split.
         from: ReplicaId,
-        /// The replica that will be made.
+        /// The child replica that the split will create.
         to: ReplicaId,
-        /// The split.
+        /// The planned shard split.
         split: Box<Split>,
     },
-    /// Makes the first checkpoint of a replica of a split child, from the newest confirmed one of the shard
-    /// to which it belonged. Ends in `SplitCopied` or `SplitCopyFailed`.
+    /// Creates the first checkpoint of a split child's replica from the parent's newest confirmed checkpoint. Completes
+    /// with `SplitCopied` or `SplitCopyFailed`.
     SplitCopy {
-        /// The replica here of the shard that was split.
+        /// The local replica of the parent shard.
         from: ReplicaId,
-        /// The replica that is made.
+        /// The child replica to create.
         to: ReplicaId,
-        /// The split child.
+        /// The child shard that the split created.
         split_child: Box<SplitChild>,
     },
-    /// Sums the records of a split child in its parent's newest confirmed checkpoint. Ends in `ChildSummed`, after
-    /// `TreeFailed` if the files are damaged.
+    /// Computes the hash sum and size of a split child's records in its parent's newest confirmed checkpoint. Completes
+    /// with `ChildSummed`, preceded by `TreeFailed` if the files are corrupt.
     SumChild {
-        /// The parent.
+        /// The parent shard of the split.
         shard: ShardId,
-        /// Its replica.
+        /// The local replica of the parent shard.
         replica: ReplicaId,
-        /// The split child.
+        /// The child shard whose records should be summed.
         child: ShardId,
     },
-    /// Sums the data in each slice of a shard's arc, in its newest confirmed checkpoint. Ends in `SlicesSummed`, after
-    /// `TreeFailed` if the files are damaged.
+    /// Measures the data size in each slice of a shard's arc (hash range), using its newest confirmed checkpoint.
+    /// Completes with `SlicesSummed`, preceded by `TreeFailed` if the files are corrupt.
     SumSlices {
-        /// The shard.
+        /// The shard to measure.
         shard: ShardId,
-        /// Its replica.
+        /// The local replica whose checkpoint is read.
         replica: ReplicaId,
-        /// The job ends as soon as some cut leaves so many bytes on each side.
+        /// The job stops early as soon as some split point leaves at least this many bytes on each side.
         enough_bytes: u64,
     },
-    /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
-    /// `TreeFailed` if the tree can't be read.
+    /// Scans a replica's key index for leftover records that belong to split children. Completes with `Leftovers`,
+    /// preceded by `TreeFailed` if the key index can't be read.
     FindLeftovers {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica to scan.
         replica: ReplicaId,
-        /// As much of its state's header as says what is left of others.
+        /// The parts of the replica's state header that determine which records are leftovers.
         header: Box<StateHeader>,
-        /// The key at which the last report ended.
+        /// The key at which to resume the scan, as given by the previous `Leftovers` event.
         from: Bytes,
     },
-    /// Reads a slice of a replica's files again. Ends in `TreeFailed` if the content is damaged, and in
-    /// `CompactionHeadroom` if that has changed. At most one such job waits: a further one is dropped.
+    /// Rereads the next part of a replica's files to detect corruption. Emits `TreeFailed` if they are corrupt, and
+    /// `CompactionHeadroom` if the required headroom changed. At most one scrub job is queued at a time, and further
+    /// ones are dropped.
     Scrub {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose files should be scrubbed.
         replica: ReplicaId,
-        /// Whether the disk has no room for puts, so that merges should free what they can.
+        /// Whether the disk is too full to accept puts, in which case compactions should free as much space as they
+        /// can.
         is_disk_full: bool,
-        /// The free space on the disk, which tells when a merge without room may fit.
+        /// The free disk space, used to decide when to retry a compaction that ran out of space.
         free_bytes: u64,
     },
-    /// Lists the files of the newest confirmed checkpoint for a stream, and keeps them until `Release`. Ends in
-    /// `Offered` or `OfferFailed`.
+    /// Offers the newest confirmed checkpoint for a snapshot transfer: lists its files, and retains them until
+    /// `Release`. Completes with `Offered` or `OfferFailed`.
     Offer {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint is offered.
         replica: ReplicaId,
-        /// The sender's number for the stream.
+        /// The id that the sender assigned to the snapshot stream.
         stream: u64,
     },
-    /// The same for a backup, which needs all shards at once. The node bounds the number of these.
+    /// Like `Offer`, but for a backup. A backup needs all shards at the same time, so the worker doesn't limit the
+    /// number of these offers. The node does.
     OfferForBackup {
-        /// The shard.
+        /// The shard being backed up.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint is offered.
         replica: ReplicaId,
-        /// The node's number for the stream.
+        /// The id that the node assigned to the backup stream.
         stream: u64,
     },
-    /// Reads a piece of an offered file. Ends in `PieceRead`.
+    /// Reads a chunk of an offered checkpoint file. Completes with `PieceRead`.
     ReadPiece {
-        /// The sender's number for the stream.
+        /// The id of the stream for which the file was offered.
         stream: u64,
-        /// The number of the file in the manifest.
+        /// The file's position in the manifest.
         file: u32,
-        /// The offset of the piece in the file.
+        /// The byte offset of the chunk in the file.
         offset: u64,
     },
-    /// Ends an offer. Its files may now be removed.
+    /// Releases an offered checkpoint, so that its files can be removed.
     Release {
-        /// The sender's number for the stream.
+        /// The id of the stream for which the checkpoint was offered.
         stream: u64,
     },
-    /// Keeps merges away from a replica's files up to a checkpoint, since a further snapshot may build on them. Replaces
-    /// the replica's last pin, takes effect at once, and has no event.
+    /// Protects a replica's files up to a checkpoint from compaction, because a follow-up Raft snapshot may build on
+    /// them. Replaces the replica's previous pin, takes effect immediately, and produces no event.
     Pin {
-        /// The replica.
+        /// The replica whose files are pinned.
         replica: ReplicaId,
-        /// The checkpoint; `None` ends the pin.
+        /// The index of the checkpoint to pin, or `None` to release the pin.
         index: Option<LogIndex>,
     },
-    /// Prepares a staging directory for files from a peer. Files that are here already are linked into it, and the
-    /// event names those that are missing. Ends in `Staged` or `StageFailed`.
+    /// Prepares a staging directory for receiving checkpoint files from a peer. Files that exist locally are linked
+    /// into the directory, and the resulting event lists the missing ones. Completes with `Staged` or `StageFailed`.
     Stage {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The files to receive.
+        /// The manifest of the checkpoint to receive.
         manifest: Manifest,
     },
-    /// Writes a piece into staging. Ends in `PieceWritten`.
+    /// Writes a received file chunk to the staging directory. Completes with `PieceWritten`.
     WritePiece {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory to write to.
         staging: StagingId,
-        /// The number of the file in the manifest.
+        /// The file's position in the manifest.
         file: u32,
-        /// The offset of the bytes in the file.
+        /// The byte offset of the chunk in the file.
         offset: u64,
-        /// The bytes.
+        /// The contents of the chunk.
         bytes: Bytes,
     },
-    /// Syncs a staging directory, reads it back, and verifies all hashes and the digest, or goes on with that. Ends in
-    /// `VerifiedPart`, `Verified` or `StageFailed`.
+    /// Starts or resumes verifying a staging directory: fsyncs the files, reads them back, and checks their hashes and
+    /// the digest. Completes with `VerifiedPart`, `Verified` or `StageFailed`.
     Verify {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory to verify.
         staging: StagingId,
-        /// The job ends with the step that reaches so many bytes of records; at least 1.
+        /// The job's read budget: it pauses after the step that reaches this many record bytes. Must be at least 1.
         bytes_max: u64,
     },
-    /// Removes a staging directory.
+    /// Removes a staging directory and the files received into it.
     Discard {
-        /// The replica that received.
+        /// The replica that was receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory to remove.
         staging: StagingId,
     },
 }
 
-/// Events of the checkpoint thread.
+/// An event that the checkpoint thread reports to the node, usually the result of a [`CheckpointJob`].
 #[derive(Clone, Debug)]
 pub enum CheckpointEvent {
-    /// The replica's state is loaded: the key index reads this checkpoint.
+    /// The replica's state was loaded, and the key index now serves reads from this checkpoint.
     Loaded {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that was loaded.
         replica: ReplicaId,
-        /// The checkpoint; for a replica that has none yet, the initial state.
+        /// The footer of the loaded checkpoint, or of the initial state if the replica has no checkpoint yet.
         footer: Footer,
-        /// Bytes of the users' entries in it.
+        /// Size of the user entries in the loaded state.
         data_bytes: u64,
-        /// Index and digest of every checkpoint in the files, ascending; empty for the initial state.
+        /// The index and digest of every checkpoint in the loaded files, in ascending order. Empty for the initial
+        /// state.
         checkpoints: Vec<(LogIndex, Digest)>,
-        /// The newest of them that is confirmed.
+        /// The index of the newest confirmed checkpoint in the loaded files, if any.
         confirmed: Option<LogIndex>,
-        /// All sessions, encoded, ascending.
+        /// All client sessions in the loaded state, still encoded, in ascending order.
         sessions: Vec<(SessionId, Bytes)>,
-        /// All records that [stay in memory](crate::state::record::is_resident), encoded, in key order.
+        /// All [memory-resident](crate::state::record::is_resident) records, still encoded, in key order.
         resident: Vec<(Bytes, Bytes)>,
     },
-    /// No useful checkpoint can be read: the state must come from a peer.
+    /// No usable checkpoint could be read, so the replica must get its state from a peer.
     LoadFailed {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that failed to load.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable description of why the load failed.
         reason: String,
     },
-    /// The key index can't be used now, or the disk is full. The checkpoints may be intact, and a checkpoint from a
-    /// peer would need both the key index and the room as well. The load has to be repeated later.
+    /// The load must be retried later, because the key index is currently unusable or the disk is full. The checkpoints
+    /// may be intact, and fetching one from a peer wouldn't help, since that also needs the key index and disk space.
     LoadDeferred {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose load was deferred.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable description of why the load was deferred.
         reason: String,
     },
-    /// The checkpoint is synced and was read back. The log up to its index may be given up once the checkpoint is also
-    /// confirmed.
+    /// A new checkpoint was fsynced and read back. The Raft log can be truncated up to its index once the checkpoint is
+    /// also confirmed by a quorum.
     Durable {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint became durable.
         replica: ReplicaId,
-        /// The checkpoint.
+        /// The footer of the new checkpoint.
         footer: Footer,
-        /// Bytes of the users' entries in it.
+        /// Size of the user entries in the checkpointed state.
         data_bytes: u64,
     },
-    /// The checkpoint's records are in the tree. The frozen memtable can be dropped.
+    /// The key index now serves the new checkpoint's records, so the frozen memtable can be dropped.
     Inserted {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint was added to the key index.
         replica: ReplicaId,
-        /// The checkpoint's index.
+        /// The log index of the new checkpoint.
         index: LogIndex,
     },
-    /// It is durably noted that a majority agrees with the checkpoint at this index. The log up to it may be given up.
+    /// A quorum's confirmation of the checkpoint at this index was durably recorded. The Raft log can be truncated up
+    /// to the index.
     Confirmed {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint was confirmed.
         replica: ReplicaId,
-        /// The checkpoint's index.
+        /// The log index of the confirmed checkpoint.
         index: LogIndex,
     },
-    /// The key index failed during a checkpoint, or files turned out to be damaged. The state must be loaded again.
+    /// The key index failed during a checkpoint, or the replica's files turned out to be corrupt. The replica's state
+    /// must be reloaded.
     TreeFailed {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica that must be reloaded.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable description of the failure.
         reason: String,
     },
-    /// Another program has destroyed a file of the replica. It has the same consequences as `TreeFailed`.
+    /// Another program deleted or corrupted one of the replica's files. As with `TreeFailed`, the replica's state must
+    /// be reloaded.
     FileLost {
-        /// The replica.
+        /// The replica that lost a file.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable message that names the lost file.
         reason: String,
     },
-    /// The disk has no room for a checkpoint. The unfinished file was removed, and the checkpoint may be tried again.
+    /// The disk ran out of space while writing a checkpoint. The partial file was removed, and the checkpoint can be
+    /// retried.
     NoSpace {
-        /// The shard.
+        /// The shard that the replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The replica whose checkpoint could not be written.
         replica: ReplicaId,
-        /// The records that were to be written.
+        /// The frozen memtable that could not be written, returned for the retry.
         table: FrozenMemtable,
-        /// The part of the state outside its records.
+        /// The checkpoint's state header, returned for the retry.
         header: StateHeader,
     },
-    /// A checkpoint is ready to be streamed to a peer.
+    /// A checkpoint is ready to be streamed to a peer or to a backup.
     Offered {
-        /// The stream.
+        /// The id of the stream for which the checkpoint is offered.
         stream: u64,
-        /// Its files.
+        /// The list of the offered checkpoint's files.
         manifest: Manifest,
-        /// The part of the state outside its records.
+        /// The offered checkpoint's state header: everything in the state other than its records.
         header: StateHeader,
     },
-    /// There is no checkpoint to offer.
+    /// No checkpoint could be offered for the stream.
     OfferFailed {
-        /// The stream.
+        /// The id of the stream that requested the offer.
         stream: u64,
     },
-    /// A piece of an offered file was read.
+    /// A chunk of an offered checkpoint file was read.
     PieceRead {
-        /// The stream.
+        /// The id of the stream that requested the chunk.
         stream: u64,
-        /// The number of the file in the manifest.
+        /// The file's position in the manifest.
         file: u32,
-        /// The offset of the piece in the file.
+        /// The byte offset of the chunk in the file.
         offset: u64,
-        /// The bytes; empty if the file can't be read.
+        /// The contents of the chunk. Empty if the file could not be read.
         bytes: Bytes,
     },
-    /// The staging directory is ready. The named files of the manifest are missing from the given offsets on. All other
-    /// content is here already.
+    /// The staging directory is ready to receive files. Everything that is not listed in `missing` is already present
+    /// locally.
     Staged {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory that was prepared.
         staging: StagingId,
-        /// Numbers of the files that are missing or incomplete, ascending, each with the offset of its first missing
-        /// byte.
+        /// The missing or incomplete files, in ascending order. Each is given as its position in the manifest and the
+        /// offset of its first missing byte.
         missing: Vec<(u32, u64)>,
     },
-    /// The staging directory can't be made, or its content is wrong. It was removed.
+    /// The staging directory could not be created or filled, or its contents are invalid. The directory was removed.
     StageFailed {
-        /// The replica that receives.
+        /// The replica that was receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory that was removed.
         staging: StagingId,
-        /// The reason, for people.
+        /// A human-readable description of why staging failed.
         reason: String,
     },
-    /// A piece was written into the staging directory, and may not be synced yet.
+    /// A file chunk was written to the staging directory, but may not be fsynced yet.
     PieceWritten {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory that was written to.
         staging: StagingId,
-        /// The number of the file in the manifest.
+        /// The file's position in the manifest.
         file: u32,
-        /// The offset of the next piece.
+        /// The byte offset at which the file's next chunk is expected.
         next_offset: u64,
     },
-    /// A verification has read as much as it may, and waits for the next `Verify`.
+    /// The verification of a staging directory used up its read budget, and is paused until the next `Verify` job.
     VerifiedPart {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory being verified.
         staging: StagingId,
-        /// Bytes of the records that the job has read.
+        /// Number of record bytes that this job read.
         bytes: u64,
     },
-    /// The staging directory is synced, and its content matches the manifest.
+    /// The staging directory was fsynced, and its contents match the manifest.
     Verified {
-        /// The replica that receives.
+        /// The replica that is receiving the snapshot.
         replica: ReplicaId,
-        /// The staging directory.
+        /// The staging directory that was verified.
         staging: StagingId,
-        /// The part of the state outside its records.
+        /// The received checkpoint's state header: everything in the state other than its records.
         header: StateHeader,
     },
-    /// Nothing of a replica is left on the disk.
+    /// All of a replica's checkpoint data was deleted from disk.
     Destroyed {
-        /// The replica.
+        /// The replica that was deleted.
         replica: ReplicaId,
     },
-    /// A replica of a shard that is about to be split off can be made in a short time.
+    /// The advance copy for a planned split is done, so the child replica can be created quickly when the split
+    /// happens.
     Prepared {
-        /// The shard that is to be split off.
+        /// The child shard of the planned split.
         shard: ShardId,
-        /// The replica.
+        /// The child replica that was prepared.
         replica: ReplicaId,
     },
-    /// The first checkpoint of a replica is durable, and its key index equals it. The log may create the replica now.
+    /// The first checkpoint of a split child's replica is durable, and its key index is up to date. The replica can now
+    /// be created in the WAL.
     SplitCopied {
-        /// The split child.
+        /// The child shard of the split.
         shard: ShardId,
-        /// The replica.
+        /// The child replica whose first checkpoint was written.
         replica: ReplicaId,
-        /// The checkpoint.
+        /// The footer of the child's first checkpoint.
         footer: Footer,
     },
-    /// The first checkpoint of a replica can't be made now. What there was of it is removed.
+    /// The first checkpoint of a split child's replica can't be created right now. Any partial copy was removed.
     SplitCopyFailed {
-        /// The split child.
+        /// The child shard of the split.
         shard: ShardId,
-        /// The replica.
+        /// The child replica whose copy failed.
         replica: ReplicaId,
-        /// The reason, for people.
+        /// A human-readable description of why the copy failed.
         reason: String,
     },
-    /// The records of a split child are summed.
+    /// A `SumChild` job finished summing a split child's records.
     ChildSummed {
-        /// The parent's replica.
+        /// The replica of the parent shard.
         replica: ReplicaId,
-        /// The result; `None` if there is none now.
+        /// The hash sum and size of the child's records, or `None` if they can't be computed right now.
         child: Option<DroppedChild>,
     },
-    /// The slices of a shard are summed.
+    /// A `SumSlices` job finished measuring how a shard's data is distributed over its arc (hash range).
     SlicesSummed {
-        /// The replica.
+        /// The replica whose checkpoint was measured.
         replica: ReplicaId,
-        /// The result; `None` if there is none now.
+        /// The data size per slice, or `None` if it can't be computed right now.
         slices: Option<Box<SliceSizes>>,
     },
-    /// Records that are left of split children.
+    /// A batch of leftover records that belong to split children, found by a `FindLeftovers` job.
     Leftovers {
-        /// The shard that has them.
+        /// The parent shard that still holds the leftover records.
         shard: ShardId,
-        /// The replica.
+        /// The replica that was scanned.
         replica: ReplicaId,
-        /// Their keys.
+        /// The keys of the leftover records.
         keys: Vec<Bytes>,
-        /// The key from which on others may follow; `None` at the end.
+        /// The key at which to resume the scan, or `None` if the scan is complete.
         next: Option<Bytes>,
     },
-    /// The pins of a job are freed.
+    /// The pins passed to an `Unpin` job were freed.
     Unpinned {
-        /// The tree of the first.
+        /// The tree id of the job's first pin, which identifies the job.
         first: ReplicaId,
     },
-    /// The room that merges need on the disk has changed.
+    /// The amount of free disk space that compactions need has changed.
     CompactionHeadroom {
-        /// The size of the largest replica's files, less what the running merge has written already.
+        /// The required headroom: the size of the largest replica's files, minus what the running compaction has
+        /// already written.
         bytes: u64,
     },
-    /// The disk failed: the process must stop.
+    /// The disk failed, and the process must exit.
     DiskFailed {
-        /// The operation that failed, with the system's error.
+        /// A description of the failed operation, including the OS error.
         reason: String,
     },
 }

@@ -1,38 +1,39 @@
 //! Checkpoints of a shard's state: immutable files, and the key index that is built from them.
 //!
-//! A checkpoint is a *base* (a whole state) and *deltas* (changes since then), each of which names the state that it is
-//! based on. The [`worker::Worker`] runs on the checkpoint thread and in the simulator, on any
-//! [`crate::storage::disk::FileDisk`] and [`crate::storage::file_tree::FileTrees`]. It guarantees:
+//! A checkpoint consists of a *base* (a complete state) and *deltas* (later changes), each of which identifies the
+//! state that it is based on. The [`worker::Worker`] runs on the checkpoint thread and in the simulator, on top of any
+//! [`crate::storage::disk::FileDisk`] and [`crate::storage::file_tree::FileTrees`]. A *tree* is one replica's part of
+//! the key index. The worker guarantees the following:
 //!
-//! - `Durable` means that the checkpoint is synced, was read back from the device, and has its final name. The log up
-//!   to it may be given up once it is also confirmed ([`chain::confirmed`]).
-//! - `Loaded` means that the tree reads only bytes that were verified, in this run or in an earlier one. In the latter
-//!   case a [proof](tasks::verification) follows.
-//! - Damage that occurs while a replica runs is found by the read that meets it, or by a slow, continuous pass over its
-//!   files ([`tasks::scrub`]).
+//! - `Durable` means that the checkpoint was fsynced, was read back from the device, and has its final name. The Raft
+//!   log can be truncated up to it once it is also confirmed ([`chain::confirmed`]).
+//! - `Loaded` means that the tree reads only bytes that were verified, either by this process or by an earlier one. In
+//!   the latter case, a background [verification](tasks::verification) follows.
+//! - Corruption that occurs while a replica is running is detected by the read that hits it, or by a slow, continuous
+//!   pass over the replica's files ([`tasks::scrub`]).
 //! - A file is removed only after its replacement is durable and verified. Nothing is removed when a load fails.
 //! - A crash between any two steps leaves the last durable checkpoint, or a newer one.
-//! - Files and tree may be missing, damaged or wrong. Then the worker uses an older checkpoint, rebuilds the tree, or
-//!   reports `LoadFailed`. It never returns a wrong state.
+//! - If the files or the tree are missing, corrupt or wrong, the worker falls back to an older checkpoint, rebuilds the
+//!   tree, or reports `LoadFailed`. It never returns a wrong state.
 //!
-//! Invariant: the tree is a cache, and nothing durable depends on it. It can be rebuilt from the files.
+//! Invariant: the tree is a cache that can be rebuilt from the files. Nothing durable depends on it.
 //!
-//! The replica decides when checkpoints are made and which log they free, and compares digests with other replicas. On
-//! a full disk, checkpoints, merges and files from peers are given up and can be tried again. Any other failed write or
-//! sync stops the process.
+//! The replica decides when to take checkpoints and how far to truncate its Raft log, and compares digests with the
+//! other replicas. If the disk is full, checkpoints, compactions and transfers from peers are aborted and can be
+//! retried. Any other failed write or fsync terminates the process.
 //!
-//! The parts, each of which uses only those above it:
+//! Each submodule depends only on those listed above it:
 //!
-//! | part | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`slices`], [`job`], [`step`] | the jobs that a turn gives, the events that come back, and the bounds of one step of work |
-//! | [`mod@format`] | one file: its bytes, its writer and its readers |
-//! | [`chain`] | the files of one replica, which of them are confirmed, and which to merge |
-//! | [`transfer`] | files for and from peers |
-//! | [`tasks`] | load, write, merge, proof, scrub, and the copy of a split child |
-//! | [`worker`] | the lanes in which the tasks take turns |
-//! | [`offline`], [`backup_reader`] | the same files while no node runs, and in a backup |
-//! | [`backup_diff`] | the keys that differ between two backups |
+//! | [`slices`], [`job`], [`step`] | the jobs that the event loop submits, the resulting events, and the work budget of one step |
+//! | [`mod@format`] | the format of a single file, with its writer and readers |
+//! | [`chain`] | a replica's files, which of them are confirmed, and which to compact |
+//! | [`transfer`] | sending files to peers and receiving files from them |
+//! | [`tasks`] | loading, writing, compaction, verification, scrubbing, and copying a split child |
+//! | [`worker`] | the lanes (work queues) in which the tasks take turns |
+//! | [`offline`], [`backup_reader`] | access to the files of a stopped node, and of a backup |
+//! | [`backup_diff`] | finding the keys that differ between two backups |
 
 pub(crate) mod backup_diff;
 pub(crate) mod backup_reader;

@@ -1,4 +1,4 @@
-//! Reads and writes checkpoints of a node that does not run, for [`crate::node::recovery`].
+//! Reads and writes the checkpoints of a stopped node, for [`crate::node::recovery`].
 
 use crate::{
     checkpoint::{
@@ -24,24 +24,26 @@ use crate::{
     },
 };
 
-/// The checkpoints of a replica from which its log goes on.
+/// The result of verifying, offline, the checkpoints from which a replica's Raft log can be replayed.
 #[derive(Debug)]
 pub struct CheckpointVerification {
-    /// The newest of which all files are whole.
+    /// The footer of the newest checkpoint whose files are all intact, if any.
     pub newest_intact: Option<Footer>,
-    /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
+    /// The corrupt checkpoints that startup would prefer to the newest intact one, each given as the path of its newest
+    /// file.
     pub corrupt: Vec<String>,
-    /// Whether a checkpoint lies above the log's end. Then the disk has lost synced entries.
+    /// Whether a checkpoint lies beyond the end of the Raft log, which means that the disk lost fsynced entries.
     pub is_log_truncated: bool,
-    /// One sentence for each file that is damaged, missing or of no use. Files that a merge has replaced don't count.
+    /// One message for each file that is corrupt, missing or unusable. Files that a compaction replaced are not
+    /// reported.
     pub skipped: Vec<String>,
 }
 
-/// Reads a replica's checkpoints, the newest first, until one is whole. Changes nothing. `read` is told after each part
-/// how many bytes it had.
+/// Reads a replica's checkpoints, newest first, until it finds an intact one. Doesn't modify anything. Reports progress
+/// by calling `read` with the byte count of each batch.
 ///
 /// # Errors
-/// If directories can't be read.
+/// Fails if a directory can't be read.
 pub fn verify_checkpoints(
     files: &mut dyn FileDisk,
     recovered: &RecoveredShard,
@@ -50,7 +52,7 @@ pub fn verify_checkpoints(
     let replica = recovered.replica;
     let newest_set = set_numbers(&files.list(&directory(replica))?).last().copied();
     let mut places: Vec<String> = newest_set.into_iter().map(|set| set_directory(replica, set)).collect();
-    // The files of an install may wait to take the place of the others.
+    // The files of a snapshot install may still be in staging, waiting to replace the current set.
     if let Some(install) = &recovered.install {
         let staging = staging_directory(replica, install.staging);
         if read_confirmed(files, &staging)?.contains(&(install.index, install.digest)) {
@@ -66,7 +68,7 @@ pub fn verify_checkpoints(
         contents.push((place, content));
     }
 
-    // A checkpoint below the log's boundary is of no use, since the entries that follow it are gone.
+    // A checkpoint below the Raft log's truncation point is unusable, since the entries that follow it are gone.
     found.retain(|(chain, _)| chain.footer.header.index >= recovered.boundary.index);
     found.sort_by_key(|(chain, _)| std::cmp::Reverse(chain.footer.header.index));
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
@@ -95,7 +97,7 @@ pub fn verify_checkpoints(
     Ok(CheckpointVerification { newest_intact, corrupt, is_log_truncated, skipped })
 }
 
-/// Describes the checkpoints above `reached` that lack a file.
+/// Returns a message for each checkpoint above `reached` that is missing a file.
 fn describe_gaps(
     files: &mut dyn FileDisk,
     place: &str,
@@ -115,7 +117,7 @@ fn describe_gaps(
         });
     }
 
-    // No file builds on the newest ones, so only their notes show that they existed.
+    // No other file refers to the newest files, so only their confirmation markers show that they existed.
     let newest = present.last().map(|(index, _)| *index).max(reached);
     for (index, _) in read_confirmed(files, place)?.into_iter().filter(|(index, _)| Some(*index) > newest) {
         gaps.push(format!("{place}/delta-{index} or base-{index} is missing"));
@@ -123,10 +125,10 @@ fn describe_gaps(
     Ok(gaps)
 }
 
-/// The replicas that have a set of checkpoint files.
+/// Returns the replicas that have a set of checkpoint files on disk.
 ///
 /// # Errors
-/// If directories can't be read.
+/// Fails if a directory can't be read.
 pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskError> {
     let mut replicas = Vec::new();
     for name in files.list("")? {
@@ -140,51 +142,55 @@ pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskE
     Ok(replicas)
 }
 
-/// The names that a checkpoint's newest file and its note can have. None of them is written before the checkpoint is made.
+/// Returns the possible names of a checkpoint's newest file (base or delta) and the name of its confirmation marker.
+/// None of these files is written before the checkpoint is taken.
 #[must_use]
 pub fn names_of(footer: &Footer) -> [String; 3] {
     let index = footer.header.index;
     [file_name(FileKind::Base, index), file_name(FileKind::Delta, index), confirmed_name(index, footer.digest)]
 }
 
-/// Removes the [damaged](CheckpointVerification::damaged) checkpoints of a replica. A start would trust their stored indexes, and
-/// might compact the log that can replace them before anything reads the damaged part.
+/// Removes a replica's [corrupt](CheckpointVerification::corrupt) checkpoints. Otherwise the node would trust their
+/// stored key indexes on startup, and might truncate the Raft log that could replace them before anything read the
+/// corrupt part.
 ///
 /// # Errors
-/// If the disk fails.
+/// Fails on a disk error.
 pub fn remove_corrupt(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
     paths.iter().try_for_each(|path| files.remove(path))?;
-    // Also without paths: a recovery that was killed may have removed files and not synced that.
+    // Fsync even if `paths` is empty: an earlier recovery may have been killed after removing files but before the
+    // fsync.
     match set_numbers(&files.list(&directory(replica))?).last() {
         Some(set) => files.sync_directory(&set_directory(replica, *set)),
         None => Ok(()),
     }
 }
 
-/// Whether a checkpoint is noted as confirmed.
+/// Returns whether a checkpoint has a confirmation marker on disk.
 ///
 /// # Errors
-/// If directories can't be read.
+/// Fails if a directory can't be read.
 pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<bool, DiskError> {
     let Some(&set) = set_numbers(&files.list(&directory(replica))?).last() else { return Ok(false) };
     Ok(read_confirmed(files, &set_directory(replica, set))?.contains(&(footer.header.index, footer.digest)))
 }
 
-/// Notes a checkpoint as confirmed, because a new log begins behind it. Otherwise no other replica could get it.
+/// Durably marks a checkpoint as confirmed because a new Raft log starts right after it. Otherwise the checkpoint could
+/// not be sent to other replicas.
 ///
 /// # Errors
-/// If the disk fails or is full.
+/// Fails on a disk error, or if the disk is full.
 pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<(), DiskError> {
     let Some(&set) = set_numbers(&files.list(&directory(replica))?).last() else { return Ok(()) };
     sync_names(files, replica, set)?;
-    // The time of an existing note tells how old the checkpoint is.
+    // Don't rewrite an existing marker, because its timestamp shows how old the checkpoint is.
     if is_confirmed(files, replica, footer)? {
         return Ok(());
     }
     record_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
 }
 
-/// Checks that all files can be read and add up to the digest.
+/// Checks that all files of a chain are readable and together match the checkpoint's digest.
 fn verify_files(
     files: &mut dyn FileDisk,
     place: &str,
@@ -202,10 +208,10 @@ fn verify_files(
     }
 }
 
-/// Writes the first checkpoint of a replica that begins without any record. Nothing else of it may be there.
+/// Writes the first checkpoint of a replica that starts with no records. The replica must have no other data on disk.
 ///
 /// # Errors
-/// If the disk fails or is full.
+/// Fails on a disk error, or if the disk is full.
 pub fn write_empty_checkpoint(
     files: &mut dyn FileDisk,
     replica: ReplicaId,

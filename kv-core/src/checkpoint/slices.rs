@@ -1,15 +1,17 @@
-//! The spread of a shard's data over its arc, which shows whether splits would part the shard.
+//! The distribution of a shard's data over its arc (hash range), which shows whether splitting the shard would divide
+//! its data.
 
 use crate::model::{shard_map::Arc, types::Position};
 
-/// Four splits in a row cut an arc into so many parts.
+/// Number of equal slices into which an arc is divided. Four successive splits produce this many parts.
 const SLICES: usize = 16;
 
-/// The data of a shard in each of the equal slices of its arc.
+/// The size of a shard's data in each equal slice of its arc (hash range).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SliceSizes {
     pub(crate) arc: Arc,
-    /// Bytes of the users' entries. If the shard can be parted, there may be more.
+    /// Size of the user entries in each slice. These are only lower bounds if the shard can be split, because measuring
+    /// then stops early.
     bytes: [u64; SLICES],
 }
 
@@ -18,7 +20,7 @@ impl SliceSizes {
         Self { arc, bytes: [0; SLICES] }
     }
 
-    /// Counts the bytes of an entry, unless it lies outside the arc.
+    /// Adds an entry's size to the slice that contains `position`. Positions outside the arc are ignored.
     pub(crate) fn add(&mut self, position: Position, bytes: u64) {
         if self.arc.contains(position) {
             let slice_width = (self.arc.last.0 - self.arc.first.0) / SLICES as u64 + 1;
@@ -30,7 +32,7 @@ impl SliceSizes {
         self.bytes.iter().sum()
     }
 
-    /// Whether some cut between two slices leaves at least so many bytes on each side.
+    /// Returns whether some split point between two slices leaves at least `bytes` on each side.
     pub(crate) fn can_be_split(&self, bytes: u64) -> bool {
         let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
         (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))

@@ -1,28 +1,28 @@
-//! One bounded step of the checkpoint thread: how much it may do, what it reports, and how it fails.
+//! A single bounded step of work on the checkpoint thread: its budget, its report and its errors.
 
 use super::job::CheckpointEvent;
 use crate::storage::disk::{DiskError, DiskErrorKind, StoreError};
 
-/// Most records that one step handles.
+/// Maximum number of records processed in one step.
 pub const SLICE_RECORDS_MAX: usize = 256;
 
-/// Bytes of records after which a step ends; one record can be larger.
+/// Number of record bytes after which a step stops. A single record can exceed this limit.
 pub const SLICE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The result of one step.
+/// The result of one step of the checkpoint worker.
 #[derive(Debug, Default)]
 pub struct StepReport {
-    /// Events for the node, in this order.
+    /// The events to deliver to the node, in order.
     pub events: Vec<CheckpointEvent>,
-    /// Whether nothing is left to do until the next job.
+    /// Whether the worker has no work left until the next job is submitted.
     pub idle: bool,
-    /// Number of records read or written.
+    /// Number of records read or written in this step.
     pub records: usize,
-    /// Number of bytes read or written.
+    /// Number of bytes read or written in this step.
     pub bytes: usize,
 }
 
-/// The work done in one step, and its bound.
+/// The work budget of one step. Counts the records and bytes processed so far against their limits.
 #[derive(Debug)]
 pub(crate) struct Slice {
     records_max: usize,
@@ -37,7 +37,7 @@ impl Default for Slice {
 }
 
 impl Slice {
-    /// An empty slice of at most so many records.
+    /// Creates an unused work budget for at most `records_max` records.
     pub(crate) fn of(records_max: usize) -> Self {
         Self { records_max, records: 0, bytes: 0 }
     }
@@ -46,7 +46,7 @@ impl Slice {
         self.records >= self.records_max || self.bytes >= SLICE_BYTES_MAX
     }
 
-    /// Number of further records that fit into the slice.
+    /// Returns how many more records the budget allows.
     pub(crate) fn records_left(&self) -> usize {
         self.records_max.saturating_sub(self.records)
     }
@@ -62,30 +62,31 @@ impl Slice {
     }
 }
 
-/// Whether a task is complete.
+/// Whether a task has finished or needs more steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     More,
     Done,
 }
 
-/// The error for a file that can't be read or is damaged, with the place, for people.
+/// An error for an unreadable or corrupt file, with a human-readable message that says where the problem is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptFile(pub(crate) String);
 
-/// The reason why a task can't go on.
+/// An error that aborts a task on the checkpoint thread.
 #[derive(Debug)]
 pub(crate) enum TaskError {
-    /// The disk failed.
+    /// A disk operation failed.
     Disk(DiskError),
-    /// The key index failed.
+    /// An operation on the key index failed.
     Store(StoreError),
-    /// Files are damaged or inconsistent.
+    /// The checkpoint files are corrupt or inconsistent.
     Files(CorruptFile),
 }
 
 impl TaskError {
-    /// The description, for people. A failure of the disk is returned as an error, which stops the process.
+    /// Converts the error to a human-readable message. A disk error is returned as `Err` instead, which terminates the
+    /// process.
     pub(crate) fn reason(self) -> Result<String, DiskError> {
         match self {
             Self::Disk(error) => Err(error),
@@ -94,7 +95,8 @@ impl TaskError {
         }
     }
 
-    /// The same for a task that nothing depends on yet. A full disk only ends that task.
+    /// Like `reason`, but also converts a full disk to a message, so that only the task fails. Used for tasks that
+    /// nothing depends on yet.
     pub(crate) fn reason_even_if_full(self) -> Result<String, DiskError> {
         match self {
             Self::Disk(error) if error.kind == DiskErrorKind::Full => Ok(error.message),

@@ -1,23 +1,27 @@
-//! Decides which files of a replica to merge. Sizes are those before compression, unless they are called *stored*.
+//! Decides which of a replica's files to compact. Sizes are uncompressed unless they are called *stored*.
 //!
-//! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
-//! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
-//! is due when it frees about a quarter of the state's size, when the deltas outweigh the base, or when a split child
-//! was dropped. On a full disk it is due as soon as it frees a twentieth.
+//! A *minor compaction* combines about eight adjacent deltas of similar size into one delta. As a result, both the
+//! number of files and the write amplification grow logarithmically with the data. A *major compaction* rewrites
+//! everything into a new base. It is due when it would free about a quarter of the state's size, when the deltas are
+//! larger than the base, or when a split child's records were dropped. On a full disk it is due as soon as it would
+//! free a twentieth.
 //!
-//! A compressed base costs more CPU to rewrite, and takes less room. So under sustained writes it waits for twice as
-//! many obsolete bytes. A node that has left no delta raw for a while is *at rest*. It rewrites such a base if that
-//! shrinks the stored files by about a fifth, which also compresses the deltas that stayed raw.
+//! A compressed base costs more CPU to rewrite and takes less disk space, so under sustained writes its compaction
+//! waits for twice as many obsolete bytes. A node that has not written an uncompressed delta for a while is *at rest*.
+//! It then rewrites a compressed base if that shrinks the stored files by about a fifth, which also compresses the
+//! deltas that were left uncompressed.
 //!
-//! Base merges are most of the cost of overwriting long values. So under sustained writes of such values, a node with
-//! little data and a roomy disk lets a base wait for up to four times as many obsolete bytes.
+//! Major compactions account for most of the cost of overwriting large values. Under sustained writes of large values,
+//! a node with little data and plenty of free disk space therefore defers them until up to four times as many bytes are
+//! obsolete.
 //!
-//! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
-//! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
+//! Invariant: no compaction has inputs on both sides of the confirmed checkpoint. Otherwise the replica would have no
+//! checkpoint to send to a lagging peer, and if another replica were lost, no checkpoint could ever be confirmed again.
 //!
-//! Invariant: no small merge takes a file at or below a *pin*, a checkpoint whose files somebody reads by their names.
-//! The merged delta takes the name of its newest source. Only the deltas that the copy of a split has *passed* are
-//! merged among themselves: its pin follows the checkpoints, so they would pile up.
+//! Invariant: no minor compaction includes a file at or below a *pin*, a checkpoint whose files are being read by name.
+//! This matters because the output delta takes the name of its newest input. The one exception is deltas that a split's
+//! copy has already *passed*, which are compacted with each other: a split's pin advances with each checkpoint, so they
+//! would otherwise pile up.
 
 use std::ops::Range;
 
@@ -28,48 +32,57 @@ use crate::model::types::{LogIndex, ReplicaId};
 
 const MIB: u64 = 1024 * 1024;
 
-/// So many deltas of similar size are merged.
+/// Number of similarly sized deltas that triggers a minor compaction.
 pub const COMPACTION_WIDTH: usize = 8;
-/// With so many deltas, the smallest are merged even if their sizes differ.
+/// Number of deltas at which the smallest adjacent ones are compacted even if their sizes differ.
 pub const COMPACTION_TRIGGER_FILES: usize = 32;
-/// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
-/// be offered to a peer.
+/// Maximum number of checkpoint files per replica. At this limit, the replica writes no new checkpoint until some files
+/// are compacted, because a longer chain could not be offered to a peer.
 pub const FILES_MAX: usize = 60;
-/// A long task should pin no more files than this, so that checkpoints and small merges can go on above them.
+/// Maximum number of files that a long-running task should pin, leaving enough slots for checkpoints and minor
+/// compactions to continue above them.
 const PINNED_FILES_MAX: usize = FILES_MAX - 2 * COMPACTION_WIDTH;
-/// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
+/// Minimum size of the deltas or obsolete records for which a major compaction is worth its fsyncs.
 const MAJOR_COMPACTION_BYTES_MIN: u64 = 4 * MIB;
-/// The same for a shard of which most was deleted, and for a node at rest.
+/// A lower size threshold for major compactions, used if most of a shard's data was deleted or the node is at rest (not
+/// under sustained writes).
 const EAGER_COMPACTION_BYTES_MIN: u64 = MIB;
-/// A merge of fewer bytes ends before checkpoints have piled up.
+/// Input size above which a compaction can count as long-running. A smaller compaction finishes before new checkpoints
+/// pile up.
 const LARGE_COMPACTION_BYTES: u64 = 64 * MIB;
-/// All files below this size count as similar.
+/// Files below this size are all treated as similarly sized when choosing compaction inputs.
 const TINY_FILE_BYTES: u64 = 64 * 1024;
-/// The obsolete bytes at which a base merge is due, in percent of the state. Each replica has its own value, so that
-/// shards under an even load don't merge at the same time.
+/// The amount of obsolete data that triggers a major compaction, as a percentage of the state's size. Each replica uses
+/// its own value from this range, so that evenly loaded shards don't all compact at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
-/// Under sustained writes, a compressed base waits for so many times those bytes. Such a base takes at most half of its
-/// logical size, so its chain still takes less room than an uncompressed one.
+/// Multiplier for the obsolete data threshold of a compressed base under sustained writes. A base counts as compressed
+/// if it takes at most half its logical size, so its chain still uses less disk space than an uncompressed one.
 const COMPRESSED_DEFERRAL_FACTOR: u64 = 2;
-/// The most [`busy_deferral_factor`]. A base then waits until about half of its chain is obsolete.
+/// Upper limit of [`busy_deferral_factor`]. At this factor, a major compaction waits until about half of the chain is
+/// obsolete.
 const BUSY_DEFERRAL_FACTOR_MAX: u64 = 4;
-/// That patience lets about so many obsolete bytes pile up on a node, at most.
+/// Approximate limit on the obsolete bytes that deferring major compactions may accumulate on a node.
 const BUSY_OBSOLETE_BYTES_MAX: u64 = 1_024 * MIB;
-/// At rest, deltas of less than this share of the state are left as they are, in percent. Otherwise a trickle of writes
-/// would rewrite a base the more often the better it compresses.
+/// Minimum size of the deltas, as a percentage of the state, before a node at rest compacts them to save disk space.
+/// Without this minimum, the better a base compresses, the more often a trickle of writes would rewrite it.
 const AT_REST_DELTAS_PERCENT: u64 = 10;
-/// The obsolete bytes at which a base merge is due while the disk has no room for puts, in percent of the state.
+/// The amount of obsolete data that triggers a major compaction while the disk is too full to accept puts, as a
+/// percentage of the state's size.
 const FULL_DISK_PERCENT: u64 = 5;
-/// The same in spite of a pin. A move under writes at a quarter of its rate ends at about half of this.
+/// The amount of obsolete data that triggers a major compaction even though files are pinned, as a percentage of the
+/// state's size. A replica move finishes at about half of this if writes arrive at a quarter of the move's rate.
 const PINNED_PERCENT: u64 = 200;
-/// For each so many percent beyond [`OBSOLETE_PERCENT`], checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
-/// clients down by degrees. All turns at once would nearly stop a shard that is just a little late.
+/// For each step of this many percentage points beyond [`OBSOLETE_PERCENT`], checkpoint writes yield one more turn to
+/// an overdue major compaction. Memtables then fill up and gradually throttle clients. Yielding all turns immediately
+/// would nearly stall a shard whose compaction is only slightly late.
 const URGENCY_STEP_PERCENT: u64 = 3;
-/// Most such turns. That is about twice the work which merges have with each record, so they catch up.
+/// Maximum number of turns that a checkpoint write yields to compactions per turn of its own. This is about twice the
+/// work that compactions do per record, so they catch up.
 const URGENCY_MAX: u64 = 15;
 
-/// The numbers of files at which merges are due: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or fewer in simulations.
+/// The file counts at which compactions are due: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or fewer in
+/// simulations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
     deltas: usize,
@@ -77,57 +90,60 @@ pub(crate) struct CompactionThresholds {
     pub(crate) files_max: usize,
 }
 
-/// The room on the disk, as far as it decides about merges.
+/// The state of free disk space, as an input to the compaction policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DiskState {
     Ample,
-    /// The node refuses puts.
+    /// The disk is so full that the node rejects puts.
     NoSpaceForPuts,
-    /// A merge of this replica has just filled the disk. Only small merges go on.
+    /// A compaction of this replica recently ran out of disk space. Only minor compactions are allowed.
     NoSpaceForCompaction,
 }
 
-/// The compression of a node's new files, as far as it decides about merges.
+/// The state of compression for a node's new files, as an input to the compaction policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CompressionState {
     Off,
-    /// Sustained writes have recently left a delta raw.
+    /// Sustained writes recently caused a delta to be written uncompressed.
     UnderLoad,
-    /// It has written no raw delta for a while, and its disk has so much free space.
+    /// The node has not written an uncompressed delta for a while. `free_bytes` is the free space on its disk.
     AtRest {
         free_bytes: u64,
     },
 }
 
-/// The delay of a replica's base merge under sustained writes of long values.
+/// Controls how long a replica's major compaction is deferred under sustained writes of large values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionDeferral {
-    /// The node's [`busy_deferral_factor`].
+    /// The multiplier for the obsolete data threshold, from the node's [`busy_deferral_factor`].
     pub(crate) factor: u64,
-    /// Whether the replica gets such writes.
+    /// Whether the replica is receiving sustained writes of large values.
     pub(crate) is_busy: bool,
 }
 
-/// The merges that are due, as ranges of [`ReplicaFiles::files`].
+/// The compactions that are due for a replica, as index ranges into [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct DueCompactions {
-    /// A base merge, or one of deltas so large that small merges must go on beside it.
+    /// The inputs of a long-running compaction: either a major compaction, or a compaction of deltas so large that
+    /// minor compactions must continue concurrently.
     pub(crate) long: Option<Range<usize>>,
     pub(crate) minor: Option<Range<usize>>,
-    /// The turns that a checkpoint leaves to the base merge for each of its own, so that the disk does not fill.
+    /// Number of turns that a checkpoint write yields to the major compaction per turn of its own, so that the disk
+    /// doesn't fill up.
     pub(crate) urgency: u32,
 }
 
 impl CompactionThresholds {
-    /// Bounds with this number of deltas, and a number of files in the same proportion.
+    /// Creates thresholds that trigger a compaction at `deltas` deltas, with the file limit scaled in proportion.
     pub(crate) fn of(deltas: usize) -> Self {
         let deltas = deltas.clamp(2, COMPACTION_TRIGGER_FILES);
-        // Simulations have no files of that size.
+        // Simulations never produce files as large as the usual threshold.
         let large_bytes = if deltas == COMPACTION_TRIGGER_FILES { LARGE_COMPACTION_BYTES } else { 0 };
         Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(COMPACTION_TRIGGER_FILES) }
     }
 
-    /// The merges that are due for a replica, whose newest pin is given.
+    /// Returns the compactions that are due for a replica. `pin` is the newest checkpoint whose files are pinned, if
+    /// any.
     pub(crate) fn due(
         self,
         replica: ReplicaId,
@@ -143,7 +159,7 @@ impl CompactionThresholds {
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
 
-        // As long as none of the files is confirmed, they are merged only when the chain has no room for another.
+        // While no file is confirmed, compact only if the chain has reached the file limit.
         let Some((base, deltas)) = confirmed.split_first() else {
             return DueCompactions {
                 long: (is_full && has_free_space).then_some(0..files.len()),
@@ -151,8 +167,8 @@ impl CompactionThresholds {
             };
         };
 
-        // Merges of deltas take confirmed ones above the pin. Runs of similar size come first, because they rewrite the
-        // fewest bytes for their gain. A crowded chain without such a run settles for the cheapest one.
+        // Minor compactions take confirmed deltas above the pin. Prefer runs of similar size, which rewrite the fewest
+        // bytes for their benefit. If the chain is crowded and has no such run, fall back to the cheapest run.
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
         let large = self.similar_sized_runs(files, free.clone()).next().filter(|run| self.is_large(files, run));
@@ -160,13 +176,14 @@ impl CompactionThresholds {
             None if is_crowded => {
                 self.cheapest_run(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
             }
-            // Unconfirmed deltas have filled the chain. They may be merged, but only among themselves.
+            // Unconfirmed deltas have filled the chain. They can be compacted, but only with each other.
             None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
             similar => similar,
         };
 
-        // A base merge frees whatever the confirmed files hold beyond the live state. Dropped records don't count as
-        // obsolete: they don't grow, so they are no reason to break a pin or to slow checkpoints down.
+        // A major compaction frees whatever the confirmed files hold beyond the live state. The dropped records of
+        // split children don't count as obsolete: they don't grow, so they don't justify overriding a pin or throttling
+        // checkpoints.
         let live = known.confirmed_size().live_bytes;
         let newest = deltas.last().unwrap_or(base);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
@@ -179,14 +196,16 @@ impl CompactionThresholds {
         let deferral = busy_factor.max(if is_compressed { COMPRESSED_DEFERRAL_FACTOR } else { 1 });
 
         let is_due = if pin.is_some() {
-            // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
+            // Overriding the pin forces a receiver to fetch the new base, or a split to copy it. Still, neither may be
+            // allowed to fill the disk.
             let deferred_percent = OBSOLETE_PERCENT.end * (busy_factor - 1);
             frees(PINNED_PERCENT + deferred_percent) || (is_full && minor.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
 
-            // Small deltas alone are not worth the syncs of a base merge, unless a merge of deltas would cost those
-            // syncs anyway. A node at rest can afford them sooner, and so compresses the raw deltas of a small shard.
+            // Small deltas don't justify the fsyncs of a major compaction, unless a compaction of deltas would incur
+            // them anyway. A node at rest can afford them sooner, which gets a small shard's uncompressed deltas
+            // compressed.
             let has_raw_delta = deltas.iter().any(|delta| delta.description.bytes == delta.logical_bytes);
             let worthwhile = match compressing {
                 _ if minor.is_some() || large.is_some() => 0,
@@ -194,12 +213,13 @@ impl CompactionThresholds {
                 _ => MAJOR_COMPACTION_BYTES_MIN,
             };
 
-            // A restore only adds keys, so this rule would rewrite the base each time that the shard has doubled.
+            // Compact if the deltas are larger than the base, except during a restore. A restore only adds keys, so
+            // this rule would rewrite the base every time the shard doubles in size.
             let base_weight = base.logical_bytes * busy_factor.div_ceil(2);
             let is_outweighed = bytes(deltas) > base_weight.max(worthwhile) && !known.footer.header.is_closed();
 
-            // Between a cut and the drop of its child the threshold is much higher, since the drop will have the base
-            // rewritten anyway.
+            // Use a much higher threshold between a split and the drop of the child's records, since the drop causes a
+            // major compaction anyway.
             let percent = if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
             let frees_enough = match compressing {
                 CompressionState::AtRest { free_bytes } if is_compressed => {
@@ -215,19 +235,20 @@ impl CompactionThresholds {
                 || frees_space_for_puts
         };
 
-        // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
+        // A long-running compaction pins its inputs. If few file slots remained above them, writes would soon stall
+        // until it finished.
         let is_near_file_limit = confirmed.len() > PINNED_FILES_MAX && minor.is_some();
         let base =
             (is_due && has_free_space && !is_near_file_limit && !deltas.is_empty()).then_some(0..confirmed.len());
         point!(CompactionForAFullDisk if base.is_some() && frees_space_for_puts);
 
-        // The base merge takes these deltas too, so a small merge would be wasted. But the base merge may have to wait
-        // for those of other replicas, and a crowded chain can't wait so long.
+        // The major compaction includes these deltas, so a minor compaction would be wasted work. However, the major
+        // compaction may be queued behind those of other replicas, and a crowded chain can't wait that long.
         let minor = minor.filter(|_| base.is_none() || is_crowded || is_full);
 
-        // The further the obsolete bytes are past the point at which the merge was due, the more checkpoints are slowed
-        // down. A few MiB don't endanger the disk, however small the state is. The patience counts at rest too, or a
-        // pause of the writes would make a merge late that was not even due.
+        // The further the obsolete data is past the compaction threshold, the more checkpoints are throttled. A few MiB
+        // are no risk to the disk, however small the state is. The deferral factor also applies at rest. Otherwise a
+        // pause in writes would make a compaction overdue that wasn't even due before.
         let percent =
             if obsolete > 4 * MAJOR_COMPACTION_BYTES_MIN { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
         let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * deferral.max(allowed.factor));
@@ -239,24 +260,27 @@ impl CompactionThresholds {
         }
     }
 
-    /// The turns that a checkpoint leaves to merges for each of its own, while a chain of so many files waits for one.
+    /// Returns the number of turns that a checkpoint write yields to compactions per turn of its own, while a chain of
+    /// `files` files is waiting for compaction.
     ///
-    /// A growing shard has no obsolete bytes, so [`DueCompactions::urgency`] stays 0. But merges rewrite each of its bytes several
-    /// times. With only every other turn they would fall behind, until a full chain stops the shard's writes.
+    /// A growing shard has no obsolete data, so [`DueCompactions::urgency`] stays 0, yet compactions rewrite each of
+    /// its bytes several times. With only every other turn, they would fall behind until a full chain stalled the
+    /// shard's writes.
     pub(crate) fn chain_urgency(self, files: usize) -> u32 {
         let usual_files = self.deltas + 1;
         let excess = files.clamp(usual_files, self.files_max) - usual_files;
         (URGENCY_MAX as usize * excess / (self.files_max - usual_files)) as u32
     }
 
-    /// The small merge that is due among the deltas up to a checkpoint, which stays.
+    /// Returns the inputs of a minor compaction among the deltas up to the checkpoint `passed`, if one is due. The
+    /// checkpoint itself is preserved.
     pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = known.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
         self.cheapest_run(files, 1..end, false).filter(|run| files.len() > self.deltas && !self.is_large(files, run))
     }
 
-    /// Whether many checkpoints could come during the merge of a run.
+    /// Returns whether a run of files is so large that many checkpoints could be written while it is compacted.
     fn is_large(self, files: &[ChainFile], run: &Range<usize>) -> bool {
         let newest = files.last().map_or(0, |file| file.logical_bytes);
         bytes(&files[run.clone()]) > (2 * self.width() as u64 * newest).max(self.large_bytes)
@@ -266,7 +290,8 @@ impl CompactionThresholds {
         self.deltas.min(COMPACTION_WIDTH)
     }
 
-    /// The runs of enough files in which none is much larger than the others, the oldest first.
+    /// Returns the runs of adjacent files that are long enough to compact and in which no file is much larger than the
+    /// rest, oldest first.
     fn similar_sized_runs(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
         within.clone().filter_map(move |start| {
             let mut sum = 0;
@@ -277,8 +302,8 @@ impl CompactionThresholds {
                 sum += bytes;
                 largest = largest.max(bytes);
 
-                // The run must weigh at least three quarters of `width` files like its largest. So every source ends up
-                // in a file several times its size, which bounds how often a byte is rewritten. The longest such run
+                // The run's total size must be at least three quarters of `width` times its largest file. Every input
+                // thus ends up in a file several times its size, which bounds write amplification. The longest such run
                 // wins.
                 if count >= self.width() && 4 * sum >= 3 * largest * self.width() as u64 {
                     run = Some(start..start + count);
@@ -288,7 +313,8 @@ impl CompactionThresholds {
         })
     }
 
-    /// The run with the fewest bytes. If the replica can't go on without a merge, two files are enough.
+    /// Returns the run of adjacent files with the fewest bytes. If the chain is full, so that the replica is blocked on
+    /// a compaction, a run of two files is enough.
     fn cheapest_run(self, files: &[ChainFile], within: Range<usize>, is_full: bool) -> Option<Range<usize>> {
         let width = if is_full { within.len().clamp(2, self.width()) } else { self.width() };
         let runs = within.clone().map(|start| start..start + width).filter(|run| run.end <= within.end);
@@ -296,22 +322,24 @@ impl CompactionThresholds {
     }
 }
 
-/// The factor by which sustained writes of long values put off base merges, on a node with so much data, memory and free
-/// disk space. It falls step by step as the data grow or the disk fills, and is 1 before the data outgrow the memory.
+/// Returns the factor by which major compactions are deferred under sustained writes of large values, given the node's
+/// data size, memory and free disk space. The factor decreases in steps as the data grows or the disk fills, and
+/// reaches 1 before the data outgrows memory.
 pub(crate) fn busy_deferral_factor(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
     let obsolete_bytes_max = BUSY_OBSOLETE_BYTES_MAX.min(memory_bytes / 4).min(free_bytes / 8);
     let usual_bytes = (live_bytes / 4).max(1);
     (obsolete_bytes_max / usual_bytes).clamp(1, BUSY_DEFERRAL_FACTOR_MAX)
 }
 
-/// The size of a state is logical too. Compressed files would seem to have no obsolete bytes beside it.
+/// Returns the total uncompressed size of `files`. State sizes are uncompressed too, so comparing them with stored
+/// sizes would hide the obsolete data in compressed files.
 fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
-/// Whether a chain takes so many percent more room than a base of its live bytes would. The estimate assumes that the
-/// deltas compress as well as the old base. Nothing needs this merge, so it must leave half of the free space even if
-/// they don't compress at all.
+/// Returns whether a chain takes at least `percent` percent more disk space than a base with only its live data would.
+/// The estimate assumes that the deltas compress as well as the old base. This compaction is optional, so it must leave
+/// half of the free space unused even if the deltas don't compress at all.
 fn frees_enough_disk_space(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
@@ -338,13 +366,13 @@ mod tests {
 
     const AT_REST: CompressionState = CompressionState::AtRest { free_bytes: u64::MAX };
 
-    /// A shard of constant size, whose deltas never share a key. Each merge happens as soon as it is due.
+    /// Models a shard of constant size whose deltas never share a key. Each compaction runs as soon as it is due.
     #[derive(Default)]
     struct Model {
         known: ReplicaFiles,
         live_bytes: u64,
         pin: Option<LogIndex>,
-        /// `None` stands for [`CompressionState::Off`].
+        /// The compression state passed to the policy. `None` means [`CompressionState::Off`].
         compressing: Option<CompressionState>,
         deferral: Option<CompactionDeferral>,
         written: u64,
@@ -492,7 +520,7 @@ mod tests {
 
     #[test]
     fn a_major_compaction_leaves_file_slots_for_concurrent_checkpoints() {
-        // A pin that follows the checkpoints, as those of moves and splits do.
+        // Model a pin that advances with each checkpoint, as the pins of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
         let due = model.due(None, DiskState::Ample, CompressionState::Off);
@@ -528,7 +556,8 @@ mod tests {
         assert!(!is_due(51, DiskState::Ample));
     }
 
-    /// A base of 900 MiB that takes so many on the disk, and a raw delta of overwrites.
+    /// Returns a model with a 900 MiB base that takes `stored_mib` on disk, plus an uncompressed delta of `delta_mib`
+    /// of overwrites.
     fn overwritten(stored_mib: u64, delta_mib: u64) -> Model {
         let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(900 * MIB) };
         model.checkpoint(delta_mib * MIB);

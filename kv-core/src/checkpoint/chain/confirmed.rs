@@ -1,40 +1,43 @@
-//! Remembers, across restarts, which of a replica's checkpoints are confirmed by a majority: as small files, named by
-//! index and digest.
+//! Persists which of a replica's checkpoints were confirmed by a quorum. Each confirmation is a small marker file named
+//! after the checkpoint's index and digest.
 //!
-//! Invariant: a checkpoint leaves the node, and log is given up, only if a confirmed checkpoint covers it and the note
-//! of that one is durable. Without the note a restarted replica could give no checkpoint to a peer that lags until a
-//! majority has agreed again, and that peer may be needed for every possible majority.
+//! Invariant: a checkpoint leaves the node, and the Raft log is truncated, only if a confirmed checkpoint covers it and
+//! that checkpoint's marker is durable. Without the marker, a restarted replica could not send a checkpoint to a
+//! lagging peer until a quorum agreed again, and every possible quorum may need that peer.
 //!
-//! A note is kept as long as its checkpoint can still be loaded. If the newest file turns out to be damaged at the next
-//! start, the replica loads an older checkpoint, and that one must still be known as confirmed to be given to peers.
+//! A marker is kept for as long as its checkpoint can still be loaded. If the newest file turns out to be corrupt at
+//! the next start, the replica loads an older checkpoint, which can be sent to peers only if it is still known to be
+//! confirmed.
 
 use crate::{
     model::types::{Digest, LogIndex},
     storage::disk::{DiskError, FileDisk},
 };
 
-/// Prefix of the notes' names.
+/// File name prefix of confirmation markers.
 const PREFIX: &str = "confirmed-";
 
-/// The name of the note that confirms this checkpoint.
+/// Returns the name of the marker file that records a checkpoint as confirmed.
 pub(crate) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
     format!("{PREFIX}{index}-{:032x}", digest.0)
 }
 
-/// The checkpoint that a file name confirms, if it is the name of a note.
+/// Parses the name of a confirmation marker into its checkpoint's index and digest. Returns `None` for any other file
+/// name.
 fn parse(name: &str) -> Option<(LogIndex, Digest)> {
     let (index, digest) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let said = (LogIndex(index.parse().ok()?), Digest(u128::from_str_radix(digest, 16).ok()?));
-    // Only the exact spelling counts, because a note is later removed by the name that these numbers give.
+    // Accept only the canonical spelling, because a marker is later removed by a name rebuilt from these numbers.
     (confirmed_name(said.0, said.1) == name).then_some(said)
 }
 
-/// The checkpoints that a directory's notes confirm.
+/// Returns the index and digest of every checkpoint that has a confirmation marker in `directory`.
 pub(crate) fn read_confirmed(files: &mut dyn FileDisk, directory: &str) -> Result<Vec<(LogIndex, Digest)>, DiskError> {
     Ok(files.list(directory)?.iter().filter_map(|name| parse(name)).collect())
 }
 
-/// Writes a durable note that a checkpoint is confirmed. Removes earlier notes whose checkpoints are gone.
+/// Durably writes a marker file that records a checkpoint as confirmed. Then removes older markers whose checkpoints no
+/// longer exist, according to `is_here`.
 pub(crate) fn record_confirmed(
     files: &mut dyn FileDisk,
     directory: &str,
@@ -48,7 +51,7 @@ pub(crate) fn record_confirmed(
     files.sync(&path)?;
     files.sync_directory(directory)?;
 
-    // Old notes go only after the new one is durable, so that a crash never leaves the replica without any.
+    // Remove old markers only after the new one is durable, so that a crash never leaves the replica without a marker.
     for (index, digest) in earlier.into_iter().filter(|note| *note != (index, digest) && !is_here(*note)) {
         files.remove(&format!("{directory}/{}", confirmed_name(index, digest)))?;
     }

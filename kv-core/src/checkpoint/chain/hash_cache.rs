@@ -1,21 +1,23 @@
-//! A cache of the hashes that a replica's long records have in its digest.
+//! Caches the hashes that a replica's large records contribute to its digest.
 //!
-//! A checkpoint takes each replaced record out of the digest. With the record's hash at hand, it need not find, read,
-//! decompress and hash that record. The cache learns the hashes as checkpoints write the records, and is not stored.
+//! Writing a checkpoint subtracts each replaced record from the digest. On a cache hit, the old record doesn't have to
+//! be looked up, read, decompressed and hashed. The cache is filled as checkpoints write records, and is not persisted.
 //!
-//! Invariant: each entry describes a record of the newest checkpoint. So the next checkpoint takes the cache with it,
-//! and returns it only when it is durable. A failed checkpoint and a load both lose the cache.
+//! Invariant: every entry describes a record of the newest checkpoint. The task that writes the next checkpoint
+//! therefore takes ownership of the cache, and hands it back only once that checkpoint is durable. A failed checkpoint
+//! or a load discards the cache.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::state::memtable::Memtable;
 
-/// A value is long if it has so many times the bytes of its entry in the cache.
+/// A value counts as large if it is at least this many times the size of its hash cache entry.
 pub(crate) const LARGE_VALUE_FACTOR: usize = 8;
-/// Memory of an entry beside its key, about.
+/// Approximate memory used by a cache entry, excluding its key.
 const ENTRY_BYTES: usize = 48;
 
-/// All that a record's key lacks to tell the record's part in the digest and in the size of a state.
+/// A record's hash and value size. Together with the key, these determine the record's contribution to the state's
+/// digest and size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashedRecord {
     pub(crate) hash: u128,
@@ -23,7 +25,8 @@ pub(crate) struct HashedRecord {
 }
 
 impl HashedRecord {
-    /// Entries may stay in memory for months, and a flipped bit would spoil every later digest. So each has a checksum.
+    /// Encodes the record as a cache entry with a checksum. Entries may stay in memory for months, and a flipped bit
+    /// would corrupt every later digest.
     fn encode(self, key: &[u8]) -> [u8; 24] {
         let mut entry = [0; 24];
         entry[..16].copy_from_slice(&self.hash.to_le_bytes());
@@ -42,7 +45,7 @@ impl HashedRecord {
     }
 }
 
-/// Whether a value has `factor` times the bytes of its entry.
+/// Returns whether a value is at least `factor` times the size of the hash cache entry for its key.
 pub(crate) fn is_large_value(key: &[u8], value_bytes: usize, factor: usize) -> bool {
     value_bytes >= factor * (key.len() + ENTRY_BYTES)
 }
@@ -50,7 +53,8 @@ pub(crate) fn is_large_value(key: &[u8], value_bytes: usize, factor: usize) -> b
 #[derive(Clone, Debug)]
 pub(crate) struct HashCache {
     entries: Memtable,
-    /// [`LARGE_VALUE_FACTOR`], or less in simulations.
+    /// The threshold for caching a record, as a multiple of its cache entry's size: [`LARGE_VALUE_FACTOR`], or less in
+    /// simulations.
     factor: usize,
 }
 
@@ -59,7 +63,7 @@ impl HashCache {
         Self { entries: Memtable::with_seed(seed), factor }
     }
 
-    /// Notes the new record of a key, or its deletion. Returns the old record if the cache had it.
+    /// Records a key's new record, or its deletion if `new` is `None`. Returns the old record on a cache hit.
     pub(crate) fn replace(&mut self, key: &[u8], new: Option<HashedRecord>) -> Option<HashedRecord> {
         let entry = self.entries.place_of(key).and_then(|place| self.entries.record(place).1);
         let had_entry = entry.is_some();
@@ -73,8 +77,8 @@ impl HashCache {
         old
     }
 
-    /// Whether the cache is no larger than that of a state of this size can be. Deleted keys keep their memory, so a
-    /// queue's cache outgrows that.
+    /// Returns whether the cache is within the maximum size expected for a state of `live_bytes`. Entries of deleted
+    /// keys are not freed, so a queue workload eventually exceeds that size.
     pub(crate) fn fits(&self, live_bytes: u64) -> bool {
         (self.entries.bytes() * self.factor) as u64 <= live_bytes
     }

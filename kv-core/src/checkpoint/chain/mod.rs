@@ -1,8 +1,8 @@
-//! The files that make up a replica's checkpoint: a base and a chain of deltas, each based on the file before it.
+//! The files that make up a replica's checkpoint: a base and a chain of deltas, each based on the previous file.
 //!
-//! A replica's directory `r<replica>` holds sets of files, `set-<number>`. Only the set with the highest number is
-//! valid. A checkpoint from a peer is prepared as `staging-<hash>` and becomes the next set by one rename, so that
-//! after a crash there are either the old files or the new ones, never a mixture.
+//! A replica's directory `r<replica>` contains file sets named `set-<number>`. Only the set with the highest number is
+//! valid. A checkpoint received from a peer is assembled in `staging-<hash>` and becomes the next set through a single
+//! rename, so a crash leaves either the old files or the new ones, never a mixture.
 
 pub(crate) mod compaction_policy;
 pub(crate) mod confirmed;
@@ -30,19 +30,20 @@ use crate::{
     },
 };
 
-/// One file of a chain.
+/// Metadata of one base or delta file in a replica's checkpoint chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainFile {
     pub(crate) description: FileDescription,
-    /// The size that the file would have without compression.
+    /// The file's uncompressed size.
     pub(crate) logical_bytes: u64,
     pub(crate) kind: FileKind,
-    /// The index of the state that the chain up to this file holds.
+    /// The log index of the state formed by the chain up to and including this file.
     pub(crate) index: LogIndex,
     pub(crate) digest: Digest,
-    /// The size of that state. It is always known for the newest file of a loaded replica.
+    /// The size of the state at this file's checkpoint. Always known for the newest file of a loaded replica.
     pub(crate) size: Option<StateSize>,
-    /// The number of split children that this state has dropped, and the bytes that their records took in a base.
+    /// Number of split children whose records were dropped as of this checkpoint. `dropped_bytes` is the space that
+    /// those records took in a base file.
     pub(crate) dropped_children: usize,
     pub(crate) dropped_bytes: u64,
 }
@@ -62,7 +63,7 @@ impl ChainFile {
     }
 }
 
-/// A base and its deltas, the oldest first, with the footer of the newest.
+/// A base file and its deltas, oldest first, together with the newest file's footer.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
     pub(crate) files: Vec<ChainFile>,
@@ -79,19 +80,19 @@ pub(crate) fn names(files: &[ChainFile]) -> Vec<String> {
     files.iter().map(|file| file.description.name.clone()).collect()
 }
 
-/// The newest checkpoint of every replica that has one. This reads only the ends of the files, so no log may be given
-/// up before the checkpoint has been loaded.
+/// Returns the footer of the newest checkpoint of every replica that has one. Only file footers are read, so the Raft
+/// log must not be truncated until the checkpoint has been loaded.
 ///
 /// # Errors
-/// If directories can't be read. A file that can't be read, or whose end is damaged, is ignored.
+/// Fails if a directory can't be read. Files that are unreadable or have a corrupt footer are ignored.
 pub fn newest_footers(files: &mut dyn FileDisk) -> Result<BTreeMap<ReplicaId, Footer>, DiskError> {
     newest_checkpoints(files).map(|(footers, _)| footers)
 }
 
-/// The same, with the size of the largest replica's files.
+/// Like [`newest_footers`], but also returns the total size of the largest replica's files, in bytes.
 ///
 /// # Errors
-/// Those of [`newest_footers`].
+/// Fails in the same cases as [`newest_footers`].
 pub fn newest_checkpoints(files: &mut dyn FileDisk) -> Result<(BTreeMap<ReplicaId, Footer>, u64), DiskError> {
     let mut footers = BTreeMap::new();
     let mut largest_bytes: u64 = 0;
@@ -100,7 +101,8 @@ pub fn newest_checkpoints(files: &mut dyn FileDisk) -> Result<(BTreeMap<ReplicaI
         let Some(replica) = number.map(ReplicaId).filter(|replica| directory(*replica) == name) else { continue };
         let Some(set) = set_numbers(&files.list(&name)?).last().copied() else { continue };
         if let Some(chain) = read_set_content(files, &set_directory(replica, set))?.chains.into_iter().next() {
-            // After a kill the file may be visible under a name that a power cut would still take away.
+            // If the process was killed, the file may be visible under a name that isn't durable yet and would be lost
+            // on power failure.
             sync_names(files, replica, set)?;
             footers.insert(replica, chain.footer);
             largest_bytes = largest_bytes.max(chain.files.iter().map(|file| file.description.bytes).sum());
@@ -109,27 +111,27 @@ pub fn newest_checkpoints(files: &mut dyn FileDisk) -> Result<(BTreeMap<ReplicaI
     Ok((footers, largest_bytes))
 }
 
-/// Makes the names of a set and of its files durable. After a kill, the system may show names that are not on the disk
-/// yet.
+/// Fsyncs the directories that hold a file set, so that the names of the set and its files are durable. After the
+/// process is killed, the OS may show names that are not on disk yet.
 pub(crate) fn sync_names(files: &mut dyn FileDisk, replica: ReplicaId, set: u64) -> Result<(), DiskError> {
     files.sync_directory(&set_directory(replica, set))?;
     files.sync_directory(&directory(replica))?;
     files.sync_directory("")
 }
 
-/// The content of a set's directory.
+/// The checkpoint files found in a file set's directory.
 pub(crate) struct SetContent {
-    /// Complete chains, the newest first.
+    /// The complete chains (a base and its deltas) in the directory, newest first.
     pub(crate) chains: Vec<Chain>,
-    /// Names of all complete files, including those that are damaged now.
+    /// The names of all fully written files, including any that are now corrupt.
     pub(crate) names: Vec<String>,
-    /// Names of unfinished files.
+    /// The names of partially written files.
     pub(crate) unfinished: Vec<String>,
-    /// The errors of files whose ends can't be read.
+    /// One error for each file whose footer is unreadable or doesn't match the file's name.
     pub(crate) corrupt: Vec<CorruptFile>,
 }
 
-/// Lists the content of a set. Reads only the ends of its files.
+/// Lists the files in a file set's directory and assembles them into chains. Reads only the footer of each file.
 pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), corrupt: Vec::new() };
     let mut ends = Vec::new();
@@ -148,7 +150,8 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
         content.names.push(name);
     }
 
-    // The newest first. If a base and a delta hold the same state, the base comes first, since it needs no other file.
+    // Sort newest first. If a base and a delta hold the same state, the base comes first, since it doesn't depend on
+    // other files.
     ends.sort_by_key(|end| std::cmp::Reverse((end.footer.index(), end.footer.kind())));
     content.chains = (0..ends.len()).filter_map(|newest| chain_to(&ends, newest)).collect();
     Ok(content)
@@ -164,35 +167,35 @@ fn chain_to(ends: &[FileEnd], newest: usize) -> Option<Chain> {
             files.reverse();
             return Some(Chain { files, footer: ends[newest].footer.footer.clone() });
         };
-        // A file is always based on one with a lower index, so the loop ends.
+        // A file is always based on one with a lower index, so the loop terminates.
         next = ends.iter().position(|end| (end.footer.index(), end.footer.footer.digest) == (index, digest));
     }
 
-    // A file is missing, so these deltas lead back to no base.
+    // A file is missing, so these deltas don't lead back to a base.
     None
 }
 
-/// The directory of a replica.
+/// Returns the path of a replica's checkpoint directory.
 pub(crate) fn directory(replica: ReplicaId) -> String {
     format!("r{replica}")
 }
 
-/// The directory of a set of files.
+/// Returns the path of the directory that holds one of a replica's file sets.
 pub(crate) fn set_directory(replica: ReplicaId, set: u64) -> String {
     format!("r{replica}/set-{set}")
 }
 
-/// The directory in which files from a peer are collected.
+/// Returns the path of the staging directory in which files received from a peer are collected.
 pub(crate) fn staging_directory(replica: ReplicaId, staging: StagingId) -> String {
     format!("r{replica}/{}", staging_name(staging))
 }
 
-/// Its name within the replica's directory.
+/// Returns a staging directory's name, relative to the replica's directory.
 pub(crate) fn staging_name(staging: StagingId) -> String {
     format!("staging-{:032x}", staging.0)
 }
 
-/// The numbers of the sets among these names, ascending.
+/// Returns the numbers of the `set-<number>` directories among `names`, in ascending order.
 pub(crate) fn set_numbers(names: &[String]) -> Vec<u64> {
     let number = |name: &String| name.strip_prefix("set-").and_then(|number| number.parse().ok());
     let mut sets: Vec<u64> = names.iter().filter_map(number).collect();

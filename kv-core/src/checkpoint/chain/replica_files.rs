@@ -1,4 +1,5 @@
-//! What the worker knows of one replica's files, so that it reads no directory between two loads.
+//! The checkpoint worker's in-memory view of one replica's files, which saves it from listing directories between
+//! loads.
 
 use super::{ChainFile, hash_cache::HashCache, set_directory};
 use crate::{
@@ -7,26 +8,29 @@ use crate::{
     state::record::Footer,
 };
 
-/// The known files of a replica.
+/// The checkpoint worker's in-memory view of a replica's checkpoint files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReplicaFiles {
-    /// The number of the valid set; 0 if there is none yet.
+    /// The number of the current file set (the `set-<number>` directory), or 0 if there is none yet.
     pub(crate) set: u64,
-    /// Base and deltas, the oldest first; empty before the first checkpoint.
+    /// The base file and its deltas, oldest first. Empty before the first checkpoint.
     pub(crate) files: Vec<ChainFile>,
-    /// The footer of the newest checkpoint, or the initial state.
+    /// The footer of the newest checkpoint, or of the initial state if there is no checkpoint yet.
     pub(crate) footer: Footer,
-    /// The newest checkpoint that is known to be confirmed by a majority; 0 for none.
+    /// The log index of the newest checkpoint known to be confirmed by a quorum, or 0 if there is none.
     pub(crate) confirmed: LogIndex,
-    /// The checkpoint that was loaded from stored indexes, until its files were read and have given their digest.
+    /// The checkpoint that was loaded from stored key indexes without reading its files. Cleared once the files have
+    /// been read and match its digest.
     pub(crate) unverified: Option<LogIndex>,
-    /// Whether the tree reads these files, and no damage is known.
+    /// Whether the key index is serving reads from these files, with no known corruption.
     pub(crate) is_loaded: bool,
-    /// Whether the last attempt to load from this set failed.
+    /// Whether the last attempt to load a checkpoint from this file set failed.
     pub(crate) has_failed: bool,
-    /// Absent while a checkpoint is being written, and if the node has no memory to spare.
+    /// The cached hashes of the replica's large records. `None` while a checkpoint is being written, or if the node has
+    /// no memory to spare.
     pub(crate) hashes: Option<HashCache>,
-    /// Whether most bytes of the newest checkpoint are [long values](super::hash_cache::is_large_value).
+    /// Whether [large values](super::hash_cache::is_large_value) make up most of the bytes written by the newest
+    /// checkpoint.
     pub(crate) has_large_values: bool,
 }
 
@@ -35,28 +39,30 @@ impl ReplicaFiles {
         set_directory(replica, self.set)
     }
 
-    /// The size of the newest state.
+    /// Returns the size of the state at the newest checkpoint.
     pub(crate) fn size(&self) -> StateSize {
         self.files.last().and_then(|newest| newest.size).unwrap_or_default()
     }
 
-    /// The size of the newest confirmed state, or of the newest one if that is not known.
+    /// Returns the size of the state at the newest confirmed checkpoint, or at the newest checkpoint if the former is
+    /// unknown.
     pub(crate) fn confirmed_size(&self) -> StateSize {
         self.confirmed_files().last().and_then(|newest| newest.size).unwrap_or(self.size())
     }
 
-    /// The files of the newest confirmed checkpoint; empty if it is not among the files.
+    /// Returns the files that make up the newest confirmed checkpoint, or an empty slice if the chain doesn't contain
+    /// that checkpoint.
     pub(crate) fn confirmed_files(&self) -> &[ChainFile] {
         let newest = self.files.iter().position(|file| file.index == self.confirmed);
         newest.map_or(&[], |newest| &self.files[..=newest])
     }
 
-    /// Notes that all files up to a checkpoint were read, and have given its digest.
+    /// Records that all files up to the checkpoint at `index` were read and match its digest.
     pub(crate) fn record_verified(&mut self, index: LogIndex) {
         self.unverified.take_if(|loaded| *loaded <= index);
     }
 
-    /// Checks the rules of a chain in debug builds, after each change of it.
+    /// Asserts the invariants of the file chain. Called after every change to the chain.
     pub(crate) fn assert_chain(&self) {
         let is_base = |(at, file): (usize, &ChainFile)| (at == 0) == (file.kind == FileKind::Base);
         assert!(self.files.iter().enumerate().all(is_base), "a chain is one base and deltas");

@@ -1,7 +1,9 @@
-//! Makes a complete file durable under its final name, in four steps: sync, read back, rename, sync the directory.
+//! Makes a fully written file durable under its final name, in four steps: fsync, read back, rename, and fsync the
+//! directory.
 //!
-//! The order matters. A file with a final name is trusted by the next load, so it gets that name only after the device
-//! has shown its bytes. And the log is given up for it, so the name must be durable before the file is reported.
+//! The order matters. The next load trusts any file with a final name, so a file is renamed only after its bytes have
+//! been read back from the device. And the Raft log is truncated on the strength of the file, so the name must be
+//! durable before the file is reported.
 
 use std::collections::VecDeque;
 
@@ -22,15 +24,15 @@ use crate::{
     },
 };
 
-/// A complete file that still has to be synced, read back and renamed.
+/// A fully written checkpoint file that still has to be fsynced, read back and renamed.
 pub(crate) struct ClosingFile {
     pub(crate) writer: Box<FileWriter>,
     description: FileDescription,
     steps: VecDeque<CloseStep>,
     reader: Option<Box<FileReader>>,
-    /// Present if the file is indexed while it is read back.
+    /// The parameters for building the file's key index during the read-back, or `None` if no index is needed.
     plan: Option<IndexPlan>,
-    /// The index, once it is stored.
+    /// The file's key index, once it has been built and stored.
     index: Option<Box<StoredIndex>>,
 }
 
@@ -48,18 +50,19 @@ impl ClosingFile {
         Self { writer, description, steps, reader: None, plan: None, index: None }
     }
 
-    /// The same for a file that a tree will read.
+    /// Like `new`, but also builds the file's key index during the read-back, so that the file can be attached to a
+    /// tree.
     pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &dyn FileTrees) -> Self {
         Self { plan: Some(store.plan(description.bytes)), ..Self::new(writer, description) }
     }
 
-    /// Whether the next step gives the file its final name.
+    /// Returns whether the file has been read back, so that the next step renames it to its final name.
     pub(crate) fn is_read_back(&self) -> bool {
         matches!(self.steps.front(), Some(CloseStep::Rename))
     }
 
-    /// Stores the index if the file has just been read back, so that a start finds one for each file with a final name.
-    /// To be called before each step.
+    /// Stores the file's key index if the read-back just finished, so that on startup every file with a final name has
+    /// an index. Must be called before each step.
     pub(crate) fn store_index(&mut self, store: &dyn FileTrees, tree: ReplicaId, size: Option<StateSize>) {
         if let Some(index) = self.reader.as_mut().and_then(|reader| reader.take_index(size)) {
             index.store(store, tree);
@@ -67,13 +70,14 @@ impl ClosingFile {
         }
     }
 
-    /// Gives the durable file to its tree.
+    /// Attaches the file to the replica's tree, which then serves reads from it. The file must already be durable.
     pub(crate) fn attach(&mut self, store: &dyn FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
         assert!(self.steps.is_empty(), "a tree reads only durable files");
         store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)
     }
 
-    /// Runs one step. Returns the file's description once it is durable under its final name.
+    /// Runs the next step of closing the file. Returns the file's description once the file is durable under its final
+    /// name.
     pub(crate) fn step(
         &mut self,
         files: &mut dyn FileDisk,
@@ -82,8 +86,8 @@ impl ClosingFile {
         match self.steps.front() {
             Some(CloseStep::Sync) => files.sync(&self.writer.unfinished_path())?,
             Some(CloseStep::ReadBack) => {
-                // If synced data does not read back, the disk can't be trusted at all. But if another program is to
-                // blame, the file is begun again later.
+                // If fsynced data doesn't read back, the disk can't be trusted at all. But if another program modified
+                // the file, report a full disk instead, so that the write is retried later.
                 let is_end = self.read_back(files, step).map_err(|CorruptFile(what)| {
                     let is_disturbed = files.is_disturbed(&self.writer.unfinished_path());
                     let kind = if is_disturbed { DiskErrorKind::Full } else { DiskErrorKind::Io };
@@ -107,7 +111,8 @@ impl ClosingFile {
             let name = path.rsplit('/').next().unwrap_or_default();
             let reader = FileReader::open_to_index(files, self.writer.directory(), name, self.plan)?;
 
-            // The reader checks the file only against the hash in its tail, so that hash must be the writer's.
+            // The reader checks the file only against the hash in its own tail, so that hash must match the one the
+            // writer computed.
             let found = &reader.end().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
                 return Err(CorruptFile(format!("{path} is another file")));

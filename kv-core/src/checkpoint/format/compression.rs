@@ -1,20 +1,23 @@
-//! Decides which records of a file are compressed.
+//! Decides which of a file's records are compressed.
 //!
-//! Invariant: the decision depends only on the records, never on load or on the steps of the writer. Replicas with the
-//! same records thus write the same files, which moves and incremental backups need not copy again.
+//! Invariant: the decision depends only on the records, never on load or on how the writer's work is divided into
+//! steps. Replicas with the same records therefore write identical files, which moves and incremental backups don't
+//! need to copy again.
 
 use crate::storage::file_tree::block::compress;
 
-/// Most bytes of records in a compressed block, unless one record is longer. A lookup decompresses a whole block.
-/// Half the size would take a sixth more room for JSON, and twice the size would save less than a tenth.
+/// Maximum uncompressed size of a compressed block, unless a single record is larger. A lookup decompresses a whole
+/// block. For JSON, half this size would use a sixth more disk space, and twice this size would save less than a tenth.
 pub const COMPRESSED_BLOCK_BYTES: usize = 8 * 1024;
 
-/// Most attempts that are skipped in a row. Data that do not compress thus cost a thirtieth of the attempts.
+/// Maximum number of consecutive blocks for which compression is skipped after a failed attempt. For incompressible
+/// data, only about one block in thirty is attempted.
 const SKIPS_MAX: u32 = 32;
 
-/// The compression of one file.
+/// Compresses the blocks of one file, backing off when the data turns out to be incompressible.
 pub(super) struct Compression {
-    /// [`COMPRESSED_BLOCK_BYTES`], fewer in simulations, or 0 for no compression.
+    /// The maximum uncompressed size of a compressed block: [`COMPRESSED_BLOCK_BYTES`], less in simulations, or 0 to
+    /// disable compression.
     pub(super) block_bytes: usize,
     skips_left: u32,
     skips_after_failure: u32,
@@ -25,13 +28,15 @@ impl Compression {
         Self { block_bytes, skips_left: 0, skips_after_failure: 1 }
     }
 
-    /// The payload of a compressed block of these records, or `None` if they stay raw.
+    /// Tries to compress `records`. Returns the payload of the compressed block, or `None` if the records should be
+    /// stored uncompressed.
     pub(super) fn attempt(&mut self, records: &[u8]) -> Option<Vec<u8>> {
         if self.block_bytes == 0 {
             return None;
         }
 
-        // A short record between long ones says nothing about the data, so it neither causes skips nor uses them up.
+        // A small record between large ones says nothing about compressibility, so it neither starts a backoff nor
+        // counts towards one.
         if records.len() < self.block_bytes / 8 {
             return if self.skips_left == 0 { compress(records) } else { None };
         }
@@ -40,7 +45,7 @@ impl Compression {
             return None;
         }
 
-        // Each failure in a row doubles the number of skipped attempts, so data that do not compress cost little CPU.
+        // Each consecutive failure doubles the number of skipped attempts, so incompressible data costs little CPU.
         let payload = compress(records);
         if payload.is_some() {
             self.skips_after_failure = 1;
@@ -58,7 +63,7 @@ mod tests {
 
     use super::*;
 
-    /// The attempts that are skipped after so many runs of records that do not compress.
+    /// Returns how many compression attempts are skipped after `incompressible` blocks of incompressible data.
     fn skips_after(incompressible: usize) -> usize {
         let mut compression = Compression::new(COMPRESSED_BLOCK_BYTES);
         let noise = Vec::from_iter((0..250_u64).flat_map(|number| xxh3_64(&number.to_le_bytes()).to_le_bytes()));

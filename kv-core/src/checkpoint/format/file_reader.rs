@@ -1,7 +1,7 @@
-//! Reads a checkpoint file record by record, and verifies it at its end.
+//! Reads a checkpoint file record by record, and verifies the whole file on reaching its end.
 //!
-//! Each returned record has passed the CRC of its block. That no part is missing or exchanged is known only at the end,
-//! when the hash of the file and the count of records have been checked. No input makes this module panic.
+//! Every returned record has passed its block's CRC check. Missing or swapped blocks are detected only at the end, when
+//! the file hash and the record count are checked. This module doesn't panic on any input.
 
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
@@ -26,12 +26,13 @@ use crate::{
     },
 };
 
-/// Bytes read at a time.
+/// Number of bytes to read from the file at a time.
 const READ_BYTES: usize = 256 * 1024;
-/// Most bytes of a footer: 4,096 terms take up to 80 KiB, and configurations little. A larger one is refused.
+/// Maximum size of a footer. Larger footers are rejected. In practice, 4,096 Raft terms take up to 80 KiB, and
+/// configurations add little.
 const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The footer of a file. The rest of the file has not been read.
+/// A checkpoint file's footer and description, read without reading the rest of the file.
 #[derive(Clone, Debug)]
 pub(crate) struct FileEnd {
     pub(crate) description: FileDescription,
@@ -39,7 +40,7 @@ pub(crate) struct FileEnd {
     footer_offset: u64,
 }
 
-/// Reads the end of a file.
+/// Reads and validates the tail and footer of a checkpoint file.
 pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileEnd, CorruptFile> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| CorruptFile(format!("{path}: {what}"));
@@ -49,7 +50,7 @@ pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) 
         return Err(damaged(CodecError("a tail")));
     };
 
-    // The tail has no checksum of its own, so the footer's length is bounded before so many bytes are read.
+    // The tail has no checksum of its own, so check the footer length against the limit before reading the footer.
     let tail = read_exactly(files, &path, tail_offset, TAIL_BYTES)?;
     let tail = decode_tail(tail, size).map_err(damaged)?;
     if tail.footer_bytes > FOOTER_BYTES_MAX {
@@ -65,26 +66,27 @@ pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) 
     Ok(FileEnd { description, footer, footer_offset: tail.footer_offset })
 }
 
-/// A file being read from its start to its end.
+/// Reads a checkpoint file's records sequentially, and verifies the file at the end.
 pub(crate) struct FileReader {
     path: String,
     end: FileEnd,
-    /// The offset at which the next bytes are read.
+    /// The file offset of the next disk read.
     offset: u64,
     hasher: XxHash3_128,
     buffer: Bytes,
     block: Reader,
     head: Option<(Bytes, Option<Bytes>)>,
     records: u64,
-    /// The footer's [`FileFooter::saved_bytes`], less those of the blocks so far. It is 0 in format 1, which thus can
-    /// have no compressed block.
+    /// The footer's [`FileFooter::saved_bytes`], minus the bytes saved by the blocks read so far. Always 0 in format 1,
+    /// which therefore can't contain compressed blocks.
     saved_bytes_left: u64,
     is_verified: bool,
     index: Option<Box<IndexBuilder>>,
 }
 
 impl FileReader {
-    /// Reads the end and the first record. With a plan, the reader also makes the file's index.
+    /// Opens a checkpoint file and reads its footer and first record. If `plan` is given, the reader also builds the
+    /// file's key index as it reads.
     pub(crate) fn open_to_index(
         files: &mut dyn FileSource,
         directory: &str,
@@ -121,13 +123,14 @@ impl FileReader {
         &self.end
     }
 
-    /// Takes the file's index, if one was made and the file is verified.
+    /// Takes the file's key index. Returns `None` if no index was built or the file isn't verified yet.
     pub(crate) fn take_index(&mut self, size: Option<StateSize>) -> Option<StoredIndex> {
         let index = self.index.take_if(|_| self.is_verified)?.finish();
         Some(StoredIndex { file_hash: self.end.description.hash, index, size })
     }
 
-    /// Passes the next records, up to the bound of the slice. Returns `true` at the end, when the file is verified.
+    /// Reads and discards records until the work budget `slice` is used up. Returns `true` once the end is reached and
+    /// the file is verified.
     pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut Slice) -> Result<bool, CorruptFile> {
         while !slice.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
@@ -136,12 +139,12 @@ impl FileReader {
         Ok(false)
     }
 
-    /// The next record; `None` at the end, when the file is verified.
+    /// Peeks at the next record. Returns `None` once the end is reached and the file is verified.
     pub(crate) fn head(&self) -> Option<&(Bytes, Option<Bytes>)> {
         self.head.as_ref()
     }
 
-    /// Returns the next record, and reads the one after it.
+    /// Returns the next record, and reads ahead to the one after it.
     pub(crate) fn advance(
         &mut self,
         files: &mut dyn FileSource,
@@ -150,7 +153,7 @@ impl FileReader {
             return Ok(None);
         }
 
-        // The reader is one record ahead of its caller. So it returns the last record only after the whole file is
+        // The reader stays one record ahead of its caller, so the last record is returned only after the whole file is
         // verified.
         if self.block.remaining() == 0 {
             if self.position() == self.end.footer_offset {
@@ -163,8 +166,8 @@ impl FileReader {
         let record = read_record(&mut self.block).map_err(|what| self.corruption_error(what))?;
         self.records += 1;
 
-        // Merges and indexes rely on the order of the keys. A checksum shows only that the bytes are as they were
-        // written.
+        // Compactions and indexes rely on the key order. A checksum shows only that the bytes are unchanged since they
+        // were written.
         if self.head.as_ref().is_some_and(|(last, _)| *last >= record.0) {
             return Err(self.corruption_error(CodecError("keys that rise")));
         }
@@ -180,7 +183,7 @@ impl FileReader {
             return Err(self.corruption_error(CodecError("blocks that end at the footer")));
         }
 
-        // The bytes that the footer says compression has saved bound how far a block may expand.
+        // The compression savings recorded in the footer limit how far a block may expand.
         let head =
             BlockHead::decode(self.take(files, BLOCK_HEAD_BYTES)?).map_err(|what| self.corruption_error(what))?;
         let payload = self.take(files, head.payload_bytes)?;
@@ -198,7 +201,7 @@ impl FileReader {
         indexed.map_err(|what| self.corruption_error(what))
     }
 
-    /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
+    /// Reads the rest of the file, starting at the footer, and checks the file hash and the counts in the footer.
     fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.position();
         let rest = usize::try_from(rest).map_err(|_| self.corruption_error(CodecError("a footer")))?;
@@ -216,12 +219,12 @@ impl FileReader {
         Ok(())
     }
 
-    /// The offset of the first byte not yet taken.
+    /// Returns the file offset of the first byte that has not been consumed yet.
     fn position(&self) -> u64 {
         self.offset - self.buffer.len() as u64
     }
 
-    /// Takes the next bytes of the file, and adds them to the hash.
+    /// Consumes the next `count` bytes of the file, and adds them to the running hash.
     fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let taken =
             if self.buffer.len() < count { self.refill_and_take(files, count)? } else { self.buffer.split_to(count) };
@@ -229,9 +232,11 @@ impl FileReader {
         Ok(taken)
     }
 
-    /// Takes the rest of the buffer and the first of the bytes behind it, and keeps the others as the new buffer.
+    /// Consumes `count` bytes when the buffer holds fewer, by reading more from the file. The surplus becomes the new
+    /// buffer.
     ///
-    /// Only this piece is copied. No byte is read twice, since a backup's store would download it again.
+    /// Only the returned bytes are copied. No byte is read twice, since that would download it again from a backup
+    /// store.
     fn refill_and_take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let missing = count - self.buffer.len();
         let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);

@@ -1,5 +1,5 @@
-//! Writes a checkpoint file under a temporary name. It gets its final name only when it is complete, synced and read
-//! back.
+//! Writes a checkpoint file under a temporary name. The file gets its final name only after it is complete, fsynced and
+//! read back.
 
 use twox_hash::XxHash3_128;
 
@@ -22,28 +22,31 @@ use crate::{
     },
 };
 
-/// Suffix of the name of an unfinished file.
+/// File name suffix of a checkpoint file that is still being written.
 pub(crate) const UNFINISHED_SUFFIX: &str = ".new";
 
-/// A long file is synced after every so many bytes. A sync of the log waits at the device behind that much.
+/// Number of bytes after which a file being written is fsynced. A WAL fsync may have to queue behind this much data at
+/// the device.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
-/// Long records get more. The log takes so many of their bytes with each sync that checkpoints would fall behind it.
+/// The fsync interval for files with large records, in bytes. With large records, the WAL writes so much per fsync that
+/// checkpoints would fall behind at the usual interval.
 const LARGE_RECORD_UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The records of a file are long if they have more bytes than this on average.
+/// Average record size above which a file counts as having large records.
 const LARGE_RECORD_BYTES: u64 = 4 * 1024;
 
-/// A file being written.
+/// Writes sorted records to a new checkpoint file.
 pub(crate) struct FileWriter {
     directory: String,
     name: String,
     based_on: Option<(LogIndex, Digest)>,
     offset: u64,
     hasher: XxHash3_128,
-    /// The bytes from `offset` on. Records go straight to their place here, so that a value is copied only once.
+    /// The unwritten bytes, starting at file offset `offset`. Records are encoded in place here, so that each value is
+    /// copied only once.
     buffer: Vec<u8>,
-    /// The bytes of the buffer that can be written. The raw block that is being filled follows them.
+    /// Length of the buffer prefix that is ready to be written. The uncompressed block being filled comes after it.
     sealed: usize,
-    /// So many of the buffer's last bytes are records that may still become a compressed block.
+    /// Number of bytes at the end of the buffer that hold records that may still be turned into a compressed block.
     compressible_bytes: usize,
     compression: Compression,
     records: u64,
@@ -51,8 +54,8 @@ pub(crate) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Begins the file of the state with this header. If its level allows that, records are compressed in blocks of so
-    /// many bytes; with 0 they stay raw.
+    /// Creates a writer for the checkpoint described by `header`. If the header's cluster level supports compression,
+    /// records are compressed in blocks of `compressed_block_bytes`. A size of 0 disables compression.
     pub(crate) fn new(
         directory: String,
         header: &StateHeader,
@@ -77,12 +80,12 @@ impl FileWriter {
         }
     }
 
-    /// The bytes that compression has saved so far.
+    /// Returns the number of bytes saved by compression so far.
     pub(crate) fn saved_bytes(&self) -> u64 {
         self.saved_bytes
     }
 
-    /// The bytes that are in the file so far.
+    /// Returns the number of bytes written to the file so far.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.offset
     }
@@ -99,15 +102,15 @@ impl FileWriter {
         format!("{}/{}{UNFINISHED_SUFFIX}", self.directory, self.name)
     }
 
-    /// Adds the next record. Its key must be above the last one.
+    /// Appends a record, or a tombstone if `value` is `None`. The key must be greater than the previous key.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
-        // A record that would overfill the block begins the next one. So a long record has a block to itself, and a
-        // lookup of its neighbours does not decompress it.
+        // A record that would overflow the block starts the next one. A large record thus gets its own block, and
+        // looking up its neighbours doesn't decompress it.
         if self.compressible_bytes + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
             self.try_compress_block();
         }
 
-        // A new raw block gets room for its head, which is filled in when length and CRC are known.
+        // Reserve space for the head of a new uncompressed block. It is filled in once the length and CRC are known.
         if self.buffer.len() == self.sealed {
             self.buffer.extend_from_slice(&[0; BLOCK_HEAD_BYTES]);
         }
@@ -117,13 +120,14 @@ impl FileWriter {
         self.compressible_bytes += self.buffer.len() - before;
         self.records += 1;
 
-        // Without compression the block size is 0, so each record joins the raw block at once.
+        // With compression disabled the block size is 0, so each record joins the uncompressed block immediately.
         if self.compressible_bytes >= self.compression.block_bytes {
             self.try_compress_block();
         }
     }
 
-    /// Makes a compressed block of the undecided records, or leaves them in the raw block.
+    /// Turns the pending records into a compressed block, or leaves them in the current uncompressed block if
+    /// compression fails or is skipped.
     fn try_compress_block(&mut self) {
         let record_bytes = std::mem::take(&mut self.compressible_bytes);
         if record_bytes == 0 {
@@ -132,15 +136,15 @@ impl FileWriter {
 
         let begin = self.buffer.len() - record_bytes;
         let Some(payload) = self.compression.attempt(&self.buffer[begin..]) else {
-            // The records are in the raw block already, so nothing has to move.
+            // The records are already in the uncompressed block, so nothing has to move.
             if self.buffer.len() - self.sealed >= BLOCK_HEAD_BYTES + BLOCK_BYTES {
                 self.close_raw_block();
             }
             return;
         };
 
-        // The compressed block takes the place of these records. Raw records before them have lower keys, so their
-        // block is closed first.
+        // The compressed block replaces these records in the buffer. Any uncompressed records before them have smaller
+        // keys, so close their block first.
         point!(BlockCompressed);
         self.buffer.truncate(begin);
         self.close_raw_block();
@@ -152,7 +156,7 @@ impl FileWriter {
         self.saved_bytes += (record_bytes - head.block_bytes()) as u64;
     }
 
-    /// Fills in the head of the raw block, or drops it if the block has no records.
+    /// Finishes the current uncompressed block by filling in its head, or discards the block if it has no records.
     fn close_raw_block(&mut self) {
         let begin = self.sealed + BLOCK_HEAD_BYTES;
         if self.buffer.len() <= begin {
@@ -164,14 +168,14 @@ impl FileWriter {
         self.sealed = self.buffer.len();
     }
 
-    /// Writes the blocks that are full.
+    /// Writes all completed blocks to the file.
     pub(crate) fn flush(&mut self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         if self.sealed == 0 {
             return Ok(());
         }
         let path = self.unfinished_path();
         if self.offset == 0 {
-            // A longer file of an earlier attempt would leave bytes after the end of this one.
+            // A longer file from an earlier attempt would leave trailing bytes after the end of this one.
             files.remove(&path)?;
         }
 
@@ -192,7 +196,7 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
+    /// Writes the remaining blocks, the footer and the tail. The caller must fsync the file.
     pub(crate) fn finish(&mut self, files: &mut dyn FileDisk, footer: Footer) -> Result<FileDescription, DiskError> {
         self.try_compress_block();
         self.close_raw_block();
@@ -205,7 +209,7 @@ impl FileWriter {
         self.sealed = self.buffer.len();
         self.flush(files)?;
 
-        // The hash covers all bytes before it, including the rest of the tail, so it needs a write of its own.
+        // The hash covers all preceding bytes, including the rest of the tail, so it needs a separate write.
         let hash = self.hasher.finish_128();
         files.write(&self.unfinished_path(), self.offset, &hash.to_le_bytes())?;
         self.offset += 16;
@@ -213,7 +217,7 @@ impl FileWriter {
     }
 }
 
-/// The name of a complete file.
+/// Returns the final name of a checkpoint file, for example `base-7` or `delta-120`.
 pub(crate) fn file_name(kind: FileKind, index: LogIndex) -> String {
     match kind {
         FileKind::Base => format!("base-{index}"),
@@ -221,7 +225,7 @@ pub(crate) fn file_name(kind: FileKind, index: LogIndex) -> String {
     }
 }
 
-/// The kind and index in the name of a complete file; `None` for any other name.
+/// Parses the final name of a checkpoint file into its kind and log index. Returns `None` for any other name.
 pub(crate) fn parse_file_name(name: &str) -> Option<(FileKind, LogIndex)> {
     let (kind, number) = name.split_once('-')?;
     let kind = match kind {

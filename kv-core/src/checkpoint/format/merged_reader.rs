@@ -1,7 +1,7 @@
-//! Merges the records of a base and its deltas into one ascending stream, in which the newest file wins.
+//! Merges the records of a base and its deltas into a single stream in key order. For each key, the newest file wins.
 //!
-//! Reading the stream to its end verifies every file. The sum over its records shows that together they are the state
-//! in the newest footer. The stream leaves out the records that this footer lists as
+//! Reading the stream to its end verifies every file. The sum of the record hashes then shows whether the files
+//! together form the state described by the newest footer. The stream omits the records that this footer lists as
 //! [dropped](crate::state::record::dropped).
 
 use bytes::Bytes;
@@ -19,22 +19,23 @@ use crate::{
     storage::{disk::FileSource, file_tree::IndexPlan},
 };
 
-/// Several files that are read side by side, the oldest first.
+/// A merging iterator over several checkpoint files, which are given oldest first.
 pub(crate) struct MergedReader {
     readers: Vec<FileReader>,
-    /// The readers that are not at their end. The last has the least key, and of those with that key the newest file.
+    /// Indexes of the readers that still have records, sorted so that the last one has the smallest key. Among readers
+    /// at the same key, the newest file comes last.
     order: Vec<usize>,
     sum: RecordSum,
     size: StateSize,
 }
 
 impl MergedReader {
-    /// Opens all files.
+    /// Opens the named files for a merged read. `names` must be ordered oldest first.
     pub(crate) fn open(files: &mut dyn FileSource, directory: &str, names: &[String]) -> Result<Self, CorruptFile> {
         Self::open_to_index(files, directory, names, None)
     }
 
-    /// The same. With a plan, the reader also makes the files' indexes.
+    /// Like `open`, but if `plan` is given, the reader also builds each file's key index.
     pub(crate) fn open_to_index(
         files: &mut dyn FileSource,
         directory: &str,
@@ -48,7 +49,7 @@ impl MergedReader {
         Ok(merged)
     }
 
-    /// Takes the indexes of a whole chain that was read to its end, the oldest first.
+    /// Takes the key indexes of all files, oldest first. The reader must cover a whole chain and have reached its end.
     pub(crate) fn take_indexes(&mut self) -> Vec<StoredIndex> {
         let count = self.readers.len();
         let size = self.size;
@@ -56,12 +57,13 @@ impl MergedReader {
         readers.filter_map(|(reader, number)| reader.take_index((number == count).then_some(size))).collect()
     }
 
-    /// The size of all live records returned so far.
+    /// Returns the total size of the live records returned so far.
     pub(crate) fn size(&self) -> StateSize {
         self.size
     }
 
-    /// Checks that a whole chain, which was read to its end, holds the state of its newest footer.
+    /// Checks that the records read match the digest in the newest footer. The reader must cover a whole chain and have
+    /// reached its end.
     pub(crate) fn verify(&self) -> Result<(), CorruptFile> {
         match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
@@ -71,18 +73,18 @@ impl MergedReader {
         }
     }
 
-    /// The footer of the newest file.
+    /// Returns the footer of the newest file.
     pub(crate) fn footer(&self) -> Option<&Footer> {
         self.readers.last().map(|newest| &newest.end().footer.footer)
     }
 
-    /// The files, the oldest first.
+    /// Returns the readers of the individual files, oldest first.
     pub(crate) fn readers(&self) -> &[FileReader] {
         &self.readers
     }
 
-    /// Appends the next live records, up to the bound of the slice. Returns `true` at the end, when all files are
-    /// verified.
+    /// Appends live records to `live` until the work budget `slice` is used up. Returns `true` once the end is reached
+    /// and all files are verified.
     pub(crate) fn slice(
         &mut self,
         files: &mut dyn FileSource,
@@ -95,7 +97,8 @@ impl MergedReader {
         Ok(is_end)
     }
 
-    /// The same, including tombstones: keys that the newest file with the key has deleted.
+    /// Appends records to `records` until the work budget `slice` is used up, including tombstones for keys whose
+    /// newest version is a deletion. Returns `true` once the end is reached and all files are verified.
     pub(crate) fn slice_with_tombstones(
         &mut self,
         files: &mut dyn FileSource,
@@ -105,7 +108,7 @@ impl MergedReader {
         while !slice.is_full() {
             let Some((key, value)) = self.next(files)? else { return Ok(true) };
 
-            // Dropped records count for the slice, so that a step stays short in a long run of them.
+            // Dropped records count towards the budget, so that a long run of them doesn't prolong the step.
             slice.count(&key, value.as_deref());
             if self.footer().is_some_and(|footer| footer.header.is_dropped(&key)) {
                 continue;
@@ -120,16 +123,16 @@ impl MergedReader {
         Ok(false)
     }
 
-    /// The digest of all live records returned so far, with this header.
+    /// Returns the digest of the state formed by `header` and the live records returned so far.
     pub(crate) fn digest(&self, header: &StateHeader) -> Digest {
         self.sum.digest(header)
     }
 
-    /// The next key with its newest record, which may be a tombstone.
+    /// Returns the next key with its newest value, which is `None` for a tombstone.
     fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, CorruptFile> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
 
-        // The newest record hides those of the same key in older files, so their readers pass it too.
+        // The newest record shadows records with the same key in older files, so advance those readers too.
         while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
             self.order.pop();
             self.readers[older].advance(files)?;
@@ -145,7 +148,8 @@ impl MergedReader {
         self.readers[number].head().map(|(key, _)| &key[..])
     }
 
-    /// Puts a reader into the order. Most records come from the largest file, which finds its place by one comparison.
+    /// Inserts a reader at its sorted position in `order`, unless it is exhausted. Most records come from the largest
+    /// file, whose position is found with a single comparison.
     fn insert_in_order(&mut self, number: usize) {
         let key @ Some(_) = self.key(number) else { return };
         let later = self.order.iter().rposition(|other| (self.key(*other), number) > (key, *other));

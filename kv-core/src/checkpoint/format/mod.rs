@@ -1,20 +1,22 @@
-//! The format of a checkpoint file: a head, blocks of records, a footer, and a tail with which to find the footer and
+//! The checkpoint file format: a head, blocks of records, a footer, and a tail that is used to locate the footer and
 //! verify the file.
 //!
 //! | part | bytes |
 //! |---|---|
-//! | head | `kvckpt`, format (1 or 2), kind: `b` base, `d` delta |
-//! | block, many | see `file_tree/block.rs`; only format 2 has compressed ones |
-//! | footer | state header and digest; the state it is based on: 0, or 1 with index (varint) and digest (16); count of records (varint); in format 2 the bytes that compression has saved (varint) |
-//! | tail, 32 bytes | offset of the footer (8), its length (4), its CRC32 seeded with its offset (4), xxh3-128 of all before (16) |
+//! | head | `kvckpt`, format (1 or 2), kind: `b` for a base, `d` for a delta |
+//! | block, repeated | see `file_tree/block.rs`; only format 2 has compressed blocks |
+//! | footer | state header and digest; the state that the file is based on: 0, or 1 followed by index (varint) and digest (16); record count (varint); in format 2, the bytes saved by compression (varint) |
+//! | tail, 32 bytes | footer offset (8), footer length (4), footer CRC32 seeded with the offset (4), xxh3-128 of all preceding bytes (16) |
 //!
-//! A file has format 2 exactly if the state in its footer has [`Level::COMPRESSION`]. A chain may have both formats.
+//! A file uses format 2 if and only if the state in its footer has reached [`Level::COMPRESSION`]. A chain may mix both
+//! formats.
 //!
-//! A block has records in ascending order of keys: the key (preceded by its length), and 0 for a tombstone or 1 and
-//! the value (preceded by its length). A base has no tombstones. A delta names the state that it is based on by index
-//! and digest, not by file, so that a merged file with the same state can replace its predecessor.
+//! A block holds records in ascending key order. Each record is a length-prefixed key, followed by either 0 for a
+//! tombstone, or 1 and a length-prefixed value. A base has no tombstones. A delta identifies the state that it is based
+//! on by index and digest rather than by file name, so that a compacted file with the same state can replace the
+//! delta's predecessor.
 //!
-//! `file_tree/section.rs` decodes records too.
+//! `file_tree/section.rs` also decodes records.
 
 pub(crate) mod closing;
 pub(crate) mod compression;
@@ -41,23 +43,24 @@ use crate::{
 
 const MAGIC: &[u8] = b"kvckpt";
 
-/// Bytes before the first block.
+/// Size of the file head, which precedes the first block.
 pub(crate) const HEAD_BYTES: usize = 8;
-/// Bytes after the footer.
+/// Size of the file tail, which follows the footer.
 pub(crate) const TAIL_BYTES: usize = 32;
-/// Bytes of the tail that its hash does not cover: the hash itself.
+/// Size of the hash at the very end of a file. These are the only bytes that the hash doesn't cover.
 pub(crate) const HASH_BYTES: usize = 16;
-/// A raw block takes records until it has this many bytes.
+/// Target size of an uncompressed block. The block is closed once it reaches this size.
 pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
-/// Compression can't have saved so many bytes in a file. Sums of smaller numbers do not overflow.
+/// Exclusive upper bound on the bytes that compression can plausibly save in one file. Sums of smaller values don't
+/// overflow.
 const SAVED_BYTES_LIMIT: u64 = 1 << 48;
 
-/// The kind of a file.
+/// Whether a checkpoint file is a base or a delta.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FileKind {
-    /// Changes since another file.
+    /// A file with the changes since the previous checkpoint.
     Delta,
-    /// A whole state.
+    /// A file with a replica's complete state.
     Base,
 }
 
@@ -70,16 +73,17 @@ impl FileKind {
     }
 }
 
-/// The footer of a file.
+/// The decoded footer of a checkpoint file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FileFooter {
-    /// The state that the chain up to this file holds.
+    /// The header and digest of the state formed by the chain up to and including this file.
     pub(crate) footer: Footer,
-    /// The state that a delta is based on; `None` for a base.
+    /// The index and digest of the state that a delta is based on, or `None` for a base.
     pub(crate) based_on: Option<(LogIndex, Digest)>,
-    /// Number of records.
+    /// Number of records in the file, including tombstones.
     pub(crate) records: u64,
-    /// By so many bytes the records of the compressed blocks are longer than these blocks.
+    /// Number of bytes saved by compression: the size of the records in compressed blocks, minus the size of those
+    /// blocks.
     pub(crate) saved_bytes: u64,
 }
 
@@ -124,7 +128,7 @@ pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
     Ok((key, value))
 }
 
-/// Footer and tail without the hash, which the caller appends.
+/// Encodes the footer and tail of a file whose footer starts at `offset`. The caller appends the final file hash.
 pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
     let mut out = Vec::new();
     encode_footer(&footer.footer, &mut out);
@@ -146,7 +150,7 @@ pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
     out
 }
 
-/// The content of a tail.
+/// The fixed-size tail of a checkpoint file, which locates the footer and holds the checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tail {
     pub(crate) footer_offset: u64,
@@ -155,7 +159,8 @@ pub(crate) struct Tail {
     pub(crate) hash: u128,
 }
 
-/// Decodes the tail of a file of this size, and checks that the parts fill the file exactly.
+/// Decodes the tail of a file of `file_bytes` bytes, and checks that the footer and tail end exactly at the end of the
+/// file.
 pub(crate) fn decode_tail(bytes: Bytes, file_bytes: u64) -> Result<Tail, CodecError> {
     let mut reader = Reader::new(bytes);
     let footer_offset = reader.u64()?;

@@ -1,13 +1,15 @@
-//! The worker stores each file's index for the next start, with the size of the state that the file leads to.
+//! The stored form of a checkpoint file's key index. The worker saves each index for the next startup, together with
+//! the size of the state at that file's checkpoint.
 //!
 //! | part | bytes |
 //! |---|---|
 //! | format | 2 if the file has compressed blocks, otherwise 1 |
-//! | size | 0 if it is unknown, or 1 with the bytes of data and of all live records (varints) |
+//! | size | 0 if unknown, or 1 followed by the size of the user data and of all live records (varints) |
 //! | index | see `file_tree/index/codec.rs` |
-//! | checksum | xxh3-128 of all before, XOR the hash of the file (16) |
+//! | checksum | xxh3-128 of all preceding bytes, XORed with the file's hash (16) |
 //!
-//! Invariant: a stored index is a cache. One that is missing, damaged or of another file is rebuilt, and never used.
+//! Invariant: a stored index is only a cache. An index that is missing, corrupt or belongs to another file is never
+//! used, and is rebuilt.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -24,20 +26,21 @@ use crate::{
 
 const FORMAT_RAW: u8 = 1;
 const FORMAT_COMPRESSED: u8 = 2;
-/// Bytes that a record of usual size takes in a file, beside its key and value.
+/// Encoding overhead of a typical record in a file, in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 4;
 
-/// The size of a state.
+/// The size of a replica's state at a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateSize {
-    /// Of the users' entries.
+    /// Size of the user entries, in bytes.
     pub(crate) data_bytes: u64,
-    /// Of an uncompressed base that holds it. A merge into a base frees all that the files have beyond this.
+    /// Size of an uncompressed base file that holds the state. A major compaction frees everything that the files hold
+    /// beyond this.
     pub(crate) live_bytes: u64,
 }
 
 impl StateSize {
-    /// The size of the records of dropped children.
+    /// Returns the total size of the records dropped for the given split children.
     pub(crate) fn of_dropped(children: &[DroppedChild]) -> Self {
         children.iter().fold(Self::default(), |size, child| {
             let overhead = child.records.saturating_mul(RECORD_OVERHEAD_BYTES as u64);
@@ -72,12 +75,13 @@ impl StateSize {
     }
 }
 
-/// An index with what is stored beside it.
+/// A checkpoint file's key index, together with the metadata stored alongside it.
 #[derive(Debug)]
 pub(crate) struct StoredIndex {
     pub(crate) file_hash: u128,
     pub(crate) index: FileIndex,
-    /// A read of a whole chain tells the size of its newest state only.
+    /// The size of the state at this file's checkpoint, if known. Reading a whole chain yields the size only for its
+    /// newest file.
     pub(crate) size: Option<StateSize>,
 }
 
@@ -86,7 +90,7 @@ impl StoredIndex {
         store.store_index(tree, self.file_hash, &self.encode());
     }
 
-    /// The stored index of a file, if it is there and intact.
+    /// Loads the stored key index of the file with hash `file_hash`. Returns `None` if the index is missing or corrupt.
     pub(crate) fn load(store: &dyn FileTrees, tree: ReplicaId, file_hash: u128) -> Option<Self> {
         let decoded = Self::decode(store.stored_index(tree, file_hash)?, file_hash);
         point!(StoredIndexWrong if decoded.is_err());
@@ -103,7 +107,7 @@ impl StoredIndex {
         }
         self.index.encode(&mut out);
 
-        // With the file's hash mixed in, the intact index of another file fails the check too.
+        // Mixing in the file's hash makes an intact index of a different file fail the check too.
         let checksum = xxh3_128(&out) ^ self.file_hash;
         put_u128(&mut out, checksum);
         out

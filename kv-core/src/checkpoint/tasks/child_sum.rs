@@ -1,8 +1,10 @@
-//! Sums the records that a parent has of a split child, for the entry that [drops](crate::state::record::dropped) them.
+//! Sums the hashes and sizes of a split child's records in the parent, for the log entry that
+//! [drops](crate::state::record::dropped) them.
 //!
-//! Every replica takes this sum out of its digest unseen, so a wrong one would leave none whose files add up. Therefore
-//! it comes from a read of the whole confirmed checkpoint, and counts only if that read has given the digest. The
-//! child's own digest is cheaper, but its last deltas were compared with nothing.
+//! Every replica subtracts this sum from its digest without checking it, so a wrong sum would leave no replica whose
+//! files match their digest. The sum is therefore computed by reading the whole confirmed checkpoint, and is used only
+//! if that read reproduces the digest. Using the child's own digest would be cheaper, but the child's last deltas were
+//! never checked against anything.
 
 use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
@@ -28,7 +30,7 @@ pub(crate) struct ChildSumTask {
 struct SumProgress {
     reader: ConfirmedReader,
     sum: RecordSum,
-    /// The size so far.
+    /// The count and size of the child's records read so far.
     child: DroppedChild,
 }
 
@@ -37,7 +39,7 @@ impl ChildSumTask {
         Self { shard, replica, child, reading: None, result: None }
     }
 
-    /// The checkpoint that is being read.
+    /// Returns the index of the checkpoint being read, whose files must be protected from compaction.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         self.reading.as_ref()?.reader.pin()
     }
@@ -58,12 +60,12 @@ impl ChildSumTask {
     }
 
     fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, CorruptFile> {
-        // The first step opens the checkpoint. The sum starts over if a load or a merge has replaced its files since.
+        // The first step opens the checkpoint. Start over if a load or compaction has since replaced its files.
         let Some(SumProgress { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx))
         else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };
 
-            // There is no result if the confirmed checkpoint is from before the cut, or the child is settled already.
+            // There is no result if the confirmed checkpoint predates the split, or if the split is already settled.
             let kept = header.offshoots.iter().find(|kept| kept.shard() == self.child);
             let Some(kept) = kept else { return Ok(Progress::Done) };
             let child =

@@ -1,15 +1,17 @@
-//! Merges adjacent files of a replica: a base and deltas into a new base, or deltas into one delta. The
-//! [policy](crate::checkpoint::chain::compaction_policy) says which.
+//! Compacts adjacent files of a replica: either a base and deltas into a new base, or several deltas into one delta.
+//! The [policy](crate::checkpoint::chain::compaction_policy) chooses the files.
 //!
-//! A merged delta has the name of its newest source, and replaces that by a rename. One step renames the new file, gives
-//! it to the tree and removes the sources. So other tasks see either the old files or the new one, and until then the
-//! merge can be abandoned.
+//! An output delta has the name of its newest input, and replaces that file by a rename. A single step renames the
+//! output, attaches it to the tree and removes the inputs. Other tasks therefore see either the old files or the new
+//! one, and the compaction can be aborted until that step.
 //!
-//! For a new base, the digest is computed from all records and compared with the one that was updated from delta to
-//! delta. If they differ, a file is wrong, or the tree from which old records were read, and nothing is replaced.
-//! Deltas alone have no digest of their own: each is verified by its hash, and their sum by the next proof or the next
-//! base. Checkpoints that are written during a merge need not wait, because the merged file holds the same state as the
-//! newest of its sources.
+//! For a new base, the digest is recomputed from all records and compared with the digest that was maintained
+//! incrementally from delta to delta. A mismatch means that either a file is wrong or the tree that supplied the old
+//! records was, and nothing is replaced. Deltas alone can't be checked against a digest: each is verified by its file
+//! hash, and their combined contents by the next verification or major compaction.
+//!
+//! Checkpoints written during a compaction don't have to wait for it, because the output holds the same state as the
+//! newest input.
 
 use std::ops::Range;
 
@@ -34,11 +36,11 @@ pub(crate) struct CompactionTask {
     replica: ReplicaId,
     directory: String,
     inputs: Vec<ChainFile>,
-    /// The state that the first of them is based on, if they are deltas.
+    /// The index and digest of the state that the oldest input is based on, or `None` for a major compaction.
     based_on: Option<(LogIndex, Digest)>,
-    /// The size of the state that they lead to.
+    /// The size of the state at the newest input's checkpoint, if known.
     size: Option<StateSize>,
-    /// The footer of the newest, known once they are open.
+    /// The footer of the newest input file. Set once the inputs are opened.
     footer: Footer,
     phase: Phase,
 }
@@ -50,7 +52,7 @@ enum Phase {
 }
 
 impl CompactionTask {
-    /// Merges this range of a replica's files.
+    /// Creates a task that compacts the files at positions `places` in the replica's chain.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
         let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
         let directory = known.directory(replica);
@@ -61,7 +63,7 @@ impl CompactionTask {
         task
     }
 
-    /// The checkpoints of its oldest and its newest source.
+    /// Returns the checkpoint indexes of the oldest and newest input files.
     pub(crate) fn sources(&self) -> (LogIndex, LogIndex) {
         (self.inputs[0].index, self.inputs[self.inputs.len() - 1].index)
     }
@@ -70,7 +72,7 @@ impl CompactionTask {
         self.based_on.is_none()
     }
 
-    /// The bytes that it has written so far.
+    /// Returns the number of bytes written to the output file so far.
     pub(crate) fn written_bytes(&self) -> u64 {
         match &self.phase {
             Phase::Open => 0,
@@ -79,12 +81,13 @@ impl CompactionTask {
         }
     }
 
-    /// Whether a split child was dropped since its oldest source.
+    /// Returns whether a split child's records were dropped between the oldest and the newest input file.
     pub(crate) fn follows_a_drop(&self) -> bool {
         self.inputs[0].dropped_children < self.inputs[self.inputs.len() - 1].dropped_children
     }
 
-    /// Whether no file will hold this checkpoint after the merge.
+    /// Returns whether the compaction eliminates `checkpoint`, so that no file will represent that checkpoint
+    /// afterwards.
     pub(crate) fn removes(&self, checkpoint: LogIndex) -> bool {
         let (oldest, newest) = self.sources();
         (oldest..newest).contains(&checkpoint)
@@ -95,8 +98,8 @@ impl CompactionTask {
             Phase::Open => {
                 let merged_reader = MergedReader::open(cx.files.as_mut(), &self.directory, &names(&self.inputs))?;
 
-                // A source that was exchanged for another intact file would pass its own hash, and deltas alone have no
-                // digest that would show it. So the files must be the ones that the worker knows.
+                // An input that was swapped for another intact file would pass its own hash check, and deltas alone
+                // have no digest to reveal the swap. So check that these are the files that the worker expects.
                 let found = merged_reader.readers().iter().map(|reader| &reader.end().description);
                 if !found.eq(self.inputs.iter().map(|file| &file.description)) {
                     return Err(CorruptFile(format!("files in {} have changed", self.directory)).into());
@@ -116,28 +119,28 @@ impl CompactionTask {
                 self.phase = Phase::Records(merged_reader, Box::new(writer));
             }
             Phase::Records(..) => self.write_records(cx, step)?,
-            // The last two steps of closing run together in `switch`, so that no other task sees the renamed file
-            // before the chain has it.
+            // The last two closing steps run together in `replace_inputs`, so that no other task sees the renamed file
+            // before it is in the chain.
             Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(cx.files.as_mut(), step)?),
             Phase::Close(_) => return self.replace_inputs(cx, step).map(|()| Progress::Done),
         }
         Ok(Progress::More)
     }
 
-    /// Puts the new file in the place of its sources.
+    /// Replaces the input files with the output file, on disk, in the chain and in the tree.
     fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
 
-        // Other threads read the sources until the tree has the new file, and the rename may take the name of the
-        // newest source before that. Open files stay readable.
+        // Other threads read the inputs until the tree has the new file, but the rename may replace the newest input
+        // before then. Keep the inputs open so that they stay readable.
         let mut old: Vec<_> = names(&self.inputs).iter().map(|name| format!("{}/{name}", self.directory)).collect();
         old.iter().for_each(|path| cx.store.keep_open(self.replica, path));
 
         closing.store_index(cx.store.as_ref(), self.replica, self.size);
         closing.step(cx.files.as_mut(), step)?;
 
-        // The rename may have replaced a source, so the merge can't be abandoned any more. From here on even a full
-        // disk stops the process.
+        // The rename may have replaced an input, so the compaction can no longer be aborted. From here on, even a full
+        // disk terminates the process.
         let synced =
             closing.step(cx.files.as_mut(), step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
         let description = synced?.expect("the sync of the name is the last step");
@@ -153,12 +156,13 @@ impl CompactionTask {
         point!(DeltasCompacted if kind == FileKind::Delta && file.index > known.confirmed);
         point!(SimilarDeltasCompacted if kind == FileKind::Delta && file.index <= known.confirmed);
 
-        // A base merge has compared all records with the digest, which is all that a proof would do.
+        // A major compaction has checked all records against the digest, which is all that a verification would do.
         if kind == FileKind::Base {
             known.record_verified(file.index);
         }
 
-        // The sources are looked up again, because a merge in the other slot may have shifted them in the chain.
+        // Look up the inputs again, because a compaction in the other slot may have shifted their position in the
+        // chain.
         let first = known.files.iter().position(|file| file.index == self.inputs[0].index);
         let first = first.expect("only a merge takes files away, and no two merges share one");
         assert!(known.files[first..].starts_with(&self.inputs), "the sources of a merge stay as they are");
@@ -166,8 +170,8 @@ impl CompactionTask {
         known.assert_chain();
         closing.attach(cx.store.as_ref(), self.replica)?;
 
-        // The sources go last, when the new file is durable and the tree reads it. A merged delta has the path of its
-        // newest source, so that path stays.
+        // Remove the inputs last, once the output is durable and the tree reads from it. An output delta has the path
+        // of its newest input, so keep that path.
         cx.store.retain_indexes(self.replica, &|hash| self.inputs.iter().all(|file| file.description.hash != hash));
         old.retain(|path| *path != closing.writer.path());
         Ok(cx.offers.remove_unless_offered(cx.files.as_mut(), old)?)
@@ -180,7 +184,7 @@ impl CompactionTask {
         let is_end = merged_reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
 
         for (key, value) in &records {
-            // A base needs no tombstones, since there are no older records for them to hide.
+            // A base needs no tombstones, since there are no older records to shadow.
             if value.is_some() || self.based_on.is_some() {
                 writer.push(key, value.as_deref());
             }
@@ -191,8 +195,8 @@ impl CompactionTask {
             return Ok(());
         }
 
-        // Only a whole chain adds up to a digest. The check comes before the file is finished, so a wrong base never
-        // replaces its sources.
+        // Only a whole chain can be checked against a digest. Check before finishing the file, so that a wrong base
+        // never replaces its inputs.
         if self.based_on.is_none() {
             merged_reader.verify()?;
             self.size = Some(merged_reader.size());
@@ -205,7 +209,7 @@ impl CompactionTask {
         Ok(())
     }
 
-    /// Removes the unfinished file. A file that is complete already stays.
+    /// Aborts the compaction and removes its unfinished output file. An output that already has its final name is kept.
     pub(crate) fn abandon(&self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         match &self.phase {
             Phase::Records(_, writer) => files.remove(&writer.unfinished_path()),

@@ -1,4 +1,4 @@
-//! Reads all records of a replica's newest confirmed checkpoint, a slice at a time.
+//! Reads all records of a replica's newest confirmed checkpoint, in bounded batches.
 
 use bytes::Bytes;
 
@@ -21,7 +21,8 @@ pub(crate) struct ConfirmedReader {
 }
 
 impl ConfirmedReader {
-    /// Opens the checkpoint, and returns its header too. `None` if the replica has none.
+    /// Opens a replica's newest confirmed checkpoint, and returns the reader with the checkpoint's header. Returns
+    /// `None` if the replica isn't loaded or has no confirmed checkpoint.
     pub(crate) fn open(replica: ReplicaId, cx: &mut WorkerContext) -> Result<Option<(Self, StateHeader)>, CorruptFile> {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Ok(None) };
         let files = known.confirmed_files().to_vec();
@@ -35,18 +36,20 @@ impl ConfirmedReader {
         Ok(Some((Self { replica, set: known.set, files, reader }, header)))
     }
 
-    /// The checkpoint that is being read.
+    /// Returns the index of the checkpoint being read, whose files must be protected from compaction.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         Some(self.files.last()?.index)
     }
 
-    /// Whether the files are still there. A load, or a merge that could not wait, may have replaced them.
+    /// Returns whether the files being read are still part of the replica's chain. A load or an urgent compaction may
+    /// have replaced them.
     pub(crate) fn is_current(&self, cx: &WorkerContext) -> bool {
         let known = cx.replicas.get(&self.replica).filter(|known| known.is_loaded);
         known.is_some_and(|known| known.set == self.set && known.files.starts_with(&self.files))
     }
 
-    /// Appends the next records. Returns whether they were the last, and all together have given the digest.
+    /// Appends the next batch of records to `records`. Returns `true` once all records have been read and match the
+    /// digest.
     pub(crate) fn read(
         &mut self,
         cx: &mut WorkerContext,

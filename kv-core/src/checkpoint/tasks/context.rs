@@ -1,4 +1,5 @@
-//! State that all tasks of the checkpoint thread share: the disks, and what is known of their content.
+//! The state shared by all tasks on the checkpoint thread: the storage handles, and the worker's view of their
+//! contents.
 
 use std::collections::BTreeMap;
 
@@ -24,36 +25,39 @@ use crate::{
     },
 };
 
-/// Number of scrub slices, and so of seconds, after the last raw delta at which a node is at rest. That is longer than
-/// the default time between two checkpoints of a shard.
+/// Number of scrub jobs (one per second) after the last uncompressed delta before the node counts as at rest. This is
+/// longer than a shard's default checkpoint interval.
 const SCRUBS_BEFORE_REST: u32 = 90;
 
-/// A state of a split child that was copied from its parent.
+/// Describes a split child's state that was copied from the parent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CopiedState {
-    /// The replica of the parent.
+    /// The parent replica that the state was copied from.
     pub(crate) from: ReplicaId,
-    /// Its checkpoint from which the state was copied.
+    /// The index and digest of the parent checkpoint that the state was copied from.
     pub(crate) source: (LogIndex, Digest),
-    /// How often it was brought up to a newer checkpoint.
+    /// Number of times the copy was brought up to date with a newer parent checkpoint.
     pub(crate) catch_ups: u32,
     pub(crate) footer: Footer,
     pub(crate) size: StateSize,
 }
 
-/// The disks, and the known state of their content.
+/// The state shared by the checkpoint worker's tasks: the file disk, the key index, and the worker's view of their
+/// contents.
 pub(crate) struct WorkerContext {
-    /// Most records that one step handles: [`SLICE_RECORDS_MAX`], or fewer in simulations.
+    /// Maximum number of records processed in one step: [`SLICE_RECORDS_MAX`], or fewer in simulations.
     pub(crate) slice_records_max: usize,
-    /// Most bytes of records in a compressed block of new files; 0 for no compression.
+    /// Maximum uncompressed size of a compressed block in new files. 0 disables compression.
     pub(crate) compressed_block_bytes: usize,
-    /// The scrub slices that are left until the node is at rest.
+    /// Number of scrub jobs (one per second) remaining until the node counts as at rest, meaning no longer under
+    /// sustained writes.
     scrubs_before_rest: u32,
-    /// The memory for indexes and caches.
+    /// The memory budget for key indexes and caches.
     pub(crate) memory_bytes: u64,
+    /// The threshold for a value to count as large, as a multiple of its hash cache entry's size:
     /// [`LARGE_VALUE_FACTOR`], or less in simulations.
     pub(crate) large_value_factor: usize,
-    /// The size of all states, as of the last scrub slice.
+    /// The total size of all replicas' states, as of the last scrub job.
     live_bytes: u64,
 
     pub(crate) files: Box<dyn FileDisk>,
@@ -62,25 +66,25 @@ pub(crate) struct WorkerContext {
     pub(crate) offers: Offers,
     pub(crate) stagings: Stagings,
     pub(crate) scrubs: BTreeMap<ReplicaId, Scrub>,
-    /// Bases of replicas of shards that are about to be split off.
+    /// The advance copies made for planned splits, keyed by child replica.
     pub(crate) prepared: BTreeMap<ReplicaId, CopiedState>,
-    /// First states of such replicas, until they are loaded.
+    /// The finished first checkpoints of split children that have not been loaded yet, keyed by child replica.
     pub(crate) copied: BTreeMap<ReplicaId, CopiedState>,
 }
 
 impl WorkerContext {
-    /// The newest checkpoint of a replica on which a receiver or a split child builds.
+    /// Returns the replica's newest pinned checkpoint: one that a snapshot receiver or a split child is building on.
     pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
         self.offers.pins(replica).chain(copied).max()
     }
 
-    /// The length of a replica's chain.
+    /// Returns the number of files in a replica's checkpoint chain.
     pub(crate) fn file_count(&self, replica: ReplicaId) -> usize {
         self.replicas.get(&replica).map_or(0, |known| known.files.len())
     }
 
-    /// Whether a replica serves from files that this process has not read yet.
+    /// Returns whether a replica is serving from files that this process has not verified yet.
     pub(crate) fn is_unverified(&self, replica: ReplicaId) -> bool {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_some())
     }
@@ -93,12 +97,13 @@ impl WorkerContext {
         }
     }
 
-    /// Notes that a delta was too large to be compressed.
+    /// Records that a delta was written uncompressed because of its size, which indicates sustained writes.
     pub(crate) fn record_raw_delta(&mut self) {
         self.scrubs_before_rest = SCRUBS_BEFORE_REST;
     }
 
-    /// Called with each scrub slice, as a measure of time.
+    /// Advances the at-rest countdown and refreshes the total data size. Drops the hash caches if memory is short.
+    /// Called for every scrub job, which serves as the worker's clock.
     pub(crate) fn count_scrub(&mut self) {
         self.scrubs_before_rest = self.scrubs_before_rest.saturating_sub(1);
 
@@ -108,8 +113,8 @@ impl WorkerContext {
         }
     }
 
-    /// Whether the data are smaller than the memory. The caches of hashes then take at most about a sixth of it, which
-    /// the indexes of so little data don't need.
+    /// Returns whether the node's data is smaller than its memory budget. If so, the hash caches take at most about a
+    /// sixth of the budget, which the key indexes don't need for that little data.
     pub(crate) fn has_memory_for_hashes(&self) -> bool {
         self.live_bytes < self.memory_bytes
     }
@@ -119,14 +124,14 @@ impl WorkerContext {
         CompactionDeferral { factor: busy_deferral_factor(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
     }
 
-    /// The bound for a new step.
+    /// Returns a fresh work budget for one step.
     pub(crate) fn slice(&self) -> Slice {
         Slice::of(self.slice_records_max)
     }
 }
 
 impl WorkerContext {
-    /// A context that knows no replica yet.
+    /// Creates a context with no replicas loaded.
     pub(crate) fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
             slice_records_max: SLICE_RECORDS_MAX,
@@ -146,10 +151,10 @@ impl WorkerContext {
         }
     }
 
-    /// Reads a slice of a replica, if its state is loaded. After an error the state counts as not loaded.
+    /// Scrubs the next part of a replica's files, if the replica is loaded. On error, marks the replica as not loaded.
     ///
     /// # Errors
-    /// The damage that was found.
+    /// Returns the corruption that was found.
     pub(crate) fn scrub(&mut self, replica: ReplicaId, step: &mut StepReport) -> Result<(), TaskError> {
         let Some(known) = self.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
             self.scrubs.remove(&replica);
@@ -159,7 +164,7 @@ impl WorkerContext {
         let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
         let end = pass.step((self.files.as_mut(), self.store.as_ref()), replica, known, step);
 
-        // A pass ends with its last slice or its first error. The next pass lists the files anew.
+        // A pass ends after its last step or at its first error. The next pass takes a fresh list of the files.
         if !matches!(end, Ok(false)) {
             self.scrubs.remove(&replica);
         }
@@ -170,8 +175,8 @@ impl WorkerContext {
         })
     }
 
-    /// Removes all sets of a replica's files. After a crash in between some sets are left, and the replica will find
-    /// again that its state differs.
+    /// Removes all of a replica's checkpoint file sets. If a crash leaves some sets behind, the replica will detect
+    /// again that its state has diverged.
     pub(crate) fn remove_checkpoints(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         self.offers.drop_replica(replica);
         self.scrubs.remove(&replica);
@@ -193,7 +198,8 @@ impl WorkerContext {
         Ok(())
     }
 
-    /// Removes everything of a replica. A crash in between leaves a part, which the next start removes.
+    /// Removes all of a replica's files and in-memory state. If a crash leaves some files behind, the next startup
+    /// removes them.
     pub(crate) fn destroy(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         point!(ReplicaDestroyed);
         self.offers.pin(replica, None);
@@ -208,13 +214,14 @@ impl WorkerContext {
         Ok(())
     }
 
-    /// Removes a tree, which keeps files open, and its stored indexes. After a failure the next start tries again.
+    /// Removes a replica's tree, which holds files open, and its stored key indexes. Failures are ignored, since the
+    /// next startup retries.
     pub(crate) fn remove_tree(&self, replica: ReplicaId) {
         let _left = self.store.remove(replica);
         self.store.retain_indexes(replica, &|_| false);
     }
 
-    /// Removes the directory of a replica for good, if it has one.
+    /// Durably removes a replica's directory, if it exists.
     pub(crate) fn remove_directory(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         let root = directory(replica);
         if self.files.list("")?.contains(&root) {

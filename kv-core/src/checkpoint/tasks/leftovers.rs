@@ -1,4 +1,4 @@
-//! Searches a replica's tree for leftover records: those of split children that serve by themselves.
+//! Scans a replica's tree for leftover records, which belong to split children that now serve independently.
 
 use bytes::Bytes;
 
@@ -13,17 +13,17 @@ use crate::{
     storage::disk::{Span, StoreError},
 };
 
-/// Leftover records in one report: one entry discards them.
+/// Maximum number of leftover keys per report. A single log entry discards all keys of a report.
 const LEFTOVERS_MAX: usize = 1_024;
 
-/// Bytes of their keys past which a report ends.
+/// Total key size at which a report of leftover records is cut off.
 const LEFTOVERS_BYTES_MAX: usize = 64 * 1024;
 
-/// Looks through a replica's tree for records of split children.
+/// A task that scans a replica's key index for leftover records of split children.
 pub(crate) struct LeftoverTask {
     shard: ShardId,
     replica: ReplicaId,
-    /// As much of the state's header as says what is a leftover record.
+    /// The parts of the state header that determine which records are leftovers.
     header: Box<StateHeader>,
     from: Bytes,
     keys: Vec<Bytes>,
@@ -39,7 +39,7 @@ impl LeftoverTask {
         self.replica
     }
 
-    /// Reports the records found so far. The search is to go on behind them.
+    /// Returns an event with the leftover keys found so far and the key at which to resume the scan.
     pub(crate) fn partial_report(&self) -> CheckpointEvent {
         let next = Some(self.from.clone());
         CheckpointEvent::Leftovers { shard: self.shard, replica: self.replica, keys: self.keys.clone(), next }
@@ -47,7 +47,7 @@ impl LeftoverTask {
 
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, StoreError> {
         let mut slice = cx.slice();
-        // A tree that is being made anew lacks records.
+        // A tree that is being rebuilt is missing records.
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(StoreError("the key index is being proven".to_owned()));
         };
@@ -70,7 +70,7 @@ impl LeftoverTask {
 
         for (key, value) in records {
             slice.count(&key, Some(&value));
-            // A zero byte behind the key gives the smallest key above it.
+            // Appending a zero byte gives the smallest key greater than this one.
             self.from = [&key[..], &[0]].concat().into();
             if self.header.is_leftover(&key) {
                 self.bytes += key.len();
@@ -82,7 +82,7 @@ impl LeftoverTask {
             }
         }
 
-        // A scan that has not filled the slice has reached the end of the tree.
+        // If the scan didn't use up the budget, it reached the end of the tree.
         slice.report(step);
         if slice.is_full() {
             return Ok(Progress::More);

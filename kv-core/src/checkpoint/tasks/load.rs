@@ -1,16 +1,18 @@
-//! Loading: finds a replica's newest intact checkpoint, and makes the tree hold exactly that state.
+//! Finds a replica's newest intact checkpoint, and loads exactly that state into the replica's tree.
 //!
-//! The first load after a start trusts the files' [stored indexes](crate::checkpoint::format::stored_index), and reads
-//! only the records that stay in memory. A [proof](super::proof) follows while the replica serves. A missing index is
-//! rebuilt from its file alone, unless it is the newest: only that one has the size of the state.
+//! The first load after startup trusts the files' [stored indexes](crate::checkpoint::format::stored_index), and reads
+//! only the memory-resident records. A [verification](super::verification) then runs in the background while the
+//! replica serves requests. A missing index is rebuilt from its own file, except that the whole chain is read if the
+//! index of the base or of the newest file is missing. Only the newest index holds the size of the state.
 //!
-//! The load of an install trusts the indexes that its verification has stored, and needs no proof.
+//! The load after a snapshot install trusts the indexes that were stored when the snapshot was verified, and needs no
+//! further verification.
 //!
-//! Otherwise a replica is loaded again because something was damaged. That load deletes the stored indexes, reads every
-//! file to its end, and computes the digest from all records. It takes time in proportion to the size of the state.
+//! Any other load is a reload after corruption was found. It deletes the stored indexes, reads every file in full, and
+//! recomputes the digest from all records. This takes time proportional to the size of the state.
 //!
-//! Files that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
-//! useful, all files stay.
+//! Files that are not part of the loaded checkpoint are removed only after the load succeeds. If no checkpoint is
+//! usable, all files are kept.
 
 use std::collections::VecDeque;
 
@@ -41,10 +43,10 @@ use crate::{
     },
 };
 
-/// Number of times that the tree is rebuilt before the load is put off.
+/// Maximum number of times that a load rebuilds the tree after key index errors before the load is deferred.
 const REBUILDS_MAX: u32 = 3;
 
-/// The parameters of a load.
+/// The parameters of a `CheckpointJob::Load`.
 #[derive(Debug)]
 pub(crate) struct LoadRequest {
     pub(crate) shard: ShardId,
@@ -57,47 +59,47 @@ pub(crate) struct LoadRequest {
 pub(crate) struct LoadTask {
     request: LoadRequest,
     set: u64,
-    /// Checkpoints that the set's notes confirm.
+    /// The index and digest of each checkpoint that has a confirmation marker in the file set.
     confirmed: Vec<(LogIndex, Digest)>,
-    /// Checkpoints that have not been tried yet, the newest first.
+    /// The checkpoints that have not been tried yet, newest first.
     candidates: VecDeque<Chain>,
-    /// The one being tried. For the initial state it has no files.
+    /// The checkpoint currently being tried. Has no files when loading the initial state.
     chain: Chain,
-    /// The errors of those that could not be used.
+    /// The error messages for checkpoints and files that turned out to be unusable.
     reasons: Vec<String>,
     rebuilds: u32,
     trust: FileTrust,
-    /// Sessions and the other records that stay in memory, ascending, as far as they are read.
+    /// The sessions and other memory-resident records read so far, in key order.
     resident: Vec<(Bytes, Bytes)>,
     phase: Phase,
 }
 
-/// The load's knowledge of the files before it reads them.
+/// How far a load can trust the checkpoint files without reading them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileTrust {
-    /// Nothing: all must be read.
+    /// The files are not trusted, and must all be read and verified.
     None,
-    /// An earlier process has verified them and stored their indexes.
+    /// An earlier process verified the files and stored their key indexes.
     Stored,
-    /// This process has.
+    /// This process has already verified the files.
     Verified,
 }
 
 enum Phase {
     Begin,
-    /// Takes the next candidate.
+    /// Picks the next candidate checkpoint to try.
     Next,
-    /// Empties the tree.
+    /// Clears the replica's tree in the key index.
     Reset,
-    /// Reads all files to verify and index them.
+    /// Reads all files to verify them and build their key indexes.
     Verify(MergedReader),
-    /// Gives the file with this number to the tree, with its stored index.
+    /// Attaches the file at this chain position to the tree, using its stored index.
     Attach(usize),
-    /// Reads that file, because its stored index is of no use.
+    /// Reads the file at this chain position to rebuild its index, because the stored index is missing or too large.
     Reindex(usize, Box<FileReader>),
-    /// Reads the records that stay in memory.
+    /// Reads the sessions and other memory-resident records.
     Resident,
-    /// Removes files that are not part of the loaded checkpoint.
+    /// Removes the files that are not part of the loaded checkpoint.
     Clean,
 }
 
@@ -121,8 +123,8 @@ impl LoadTask {
 
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match self.work(cx, step) {
-            // An older checkpoint may be intact. `Next` itself fails only when no candidate is left, which ends the
-            // load.
+            // Fall back to an older checkpoint, which may be intact. `Next` itself fails only when no candidate is
+            // left, and that fails the load.
             Err(TaskError::Files(CorruptFile(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
@@ -130,7 +132,7 @@ impl LoadTask {
                 self.phase = Phase::Next;
                 Ok(Progress::More)
             }
-            // A wrong stored index may be the cause, so the tree is rebuilt from the files themselves.
+            // A bad stored index may be the cause, so rebuild the tree from the files themselves.
             Err(TaskError::Store(_)) if self.rebuilds < REBUILDS_MAX => {
                 point!(TreeFailed);
                 self.rebuilds += 1;
@@ -142,7 +144,8 @@ impl LoadTask {
         }
     }
 
-    /// No checkpoint can be used. All files stay; an install may replace them.
+    /// Records that no checkpoint is usable, and returns the `LoadFailed` event. All files are kept, though a snapshot
+    /// install may replace them.
     pub(crate) fn failed(&self, cx: &mut WorkerContext, reason: &str) -> CheckpointEvent {
         let LoadRequest { shard, replica, .. } = self.request;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
@@ -161,8 +164,8 @@ impl LoadTask {
             Phase::Reindex(..) => self.reindex(cx, step)?,
             Phase::Resident => self.read_resident(cx, step)?,
             Phase::Clean => {
-                // After a kill, the names of the loaded files may not be durable yet. They must be, before the files
-                // that they replace are removed.
+                // If the previous process was killed, the names of the loaded files may not be durable yet. Make them
+                // durable before removing the files that they replace.
                 if !self.chain.files.is_empty() {
                     sync_names(cx.files.as_mut(), self.request.replica, self.set)?;
                 }
@@ -174,7 +177,8 @@ impl LoadTask {
         Ok(Progress::More)
     }
 
-    /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
+    /// Switches to the staged files of a pending snapshot install, if there is one, and lists the candidate
+    /// checkpoints.
     fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let replica = self.request.replica;
 
@@ -182,8 +186,8 @@ impl LoadTask {
         cx.offers.drop_replica(replica);
         cx.scrubs.remove(&replica);
 
-        // Only a replica's first load in this process trusts the indexes of an earlier run. A later load may have been
-        // caused by damage.
+        // Only a replica's first load in this process trusts the indexes from an earlier run. A later load may have
+        // been caused by corruption.
         self.trust = if cx.replicas.contains_key(&replica) { FileTrust::None } else { FileTrust::Stored };
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
 
@@ -192,19 +196,20 @@ impl LoadTask {
         let mut content = read_set_content(cx.files.as_mut(), &set_directory(replica, self.set))?;
 
         if let Some(install) = &self.request.install {
-            // The log still names an install after it is complete. If the set has reached the install's index, the
-            // files in staging are not needed, unless that set has failed to load.
+            // The WAL still records an install after it has completed. If the current set has reached the install's
+            // index, the staged files aren't needed, unless that set failed to load.
             let newest = content.chains.first().map(|chain| chain.footer.header.index);
             let is_installed = !had_failed && newest.is_some_and(|newest| newest >= install.index);
             if !is_installed && is_staging_verified(cx, replica, install, &names)? {
-                // One rename makes the files the newest set, so a crash leaves either the old files or the new ones.
+                // A single rename makes the staged files the newest set, so a crash leaves either the old files or the
+                // new ones.
                 let next = set_directory(replica, self.set + 1);
                 point!(InstallFinishedByLoad);
                 cx.files.rename(&staging_directory(replica, install.staging), &next)?;
                 cx.files.sync_directory(&directory(replica))?;
 
-                // A verification in this process has just read the files and stored their indexes, so they need no
-                // proof.
+                // If this process just verified the staged files and stored their indexes, they need no background
+                // verification.
                 if cx.stagings.installed(replica, install.staging) {
                     self.trust = FileTrust::Verified;
                 }
@@ -223,20 +228,21 @@ impl LoadTask {
     fn try_next(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
-            // The log no longer has the entries that follow this checkpoint, and the other candidates are older still.
+            // The Raft log no longer has the entries that follow this checkpoint, and the remaining candidates are even
+            // older.
             if header.index < self.request.at_least {
                 break;
             }
 
-            // At the index of an install, only the state that the log names will do.
+            // At the index of an install, accept only the state whose digest the WAL recorded.
             let install = self.request.install.as_ref().filter(|install| install.index == header.index);
             if install.is_some_and(|install| install.digest != chain.footer.digest) {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
             }
 
-            // If this process has just copied the checkpoint from a split's parent, it has verified the files and
-            // filled the tree on the way.
+            // If this process just copied the checkpoint from a split's parent, the copy already verified the files and
+            // filled the tree.
             if let Some(copied) = cx.copied.remove(&self.request.replica)
                 && copied.footer == chain.footer
                 && let Some(newest) = chain.files.last_mut()
@@ -256,8 +262,8 @@ impl LoadTask {
         let at_least = *at_least;
         let is_replaced = install.is_some();
 
-        // While the log reaches back to the initial state, nothing is lost, whatever happened to the files. After an
-        // install it never does.
+        // As long as the Raft log reaches back to the initial state, no data is lost, whatever happened to the files.
+        // That is never the case after a snapshot install.
         if let Some(initial) = self.request.initial.take_if(|initial| initial.index >= at_least && !is_replaced) {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
@@ -275,12 +281,12 @@ impl LoadTask {
     }
 
     fn reset(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
-        // The old tree gives its memory back before the new one is planned.
+        // Release the old tree's memory before planning the new one.
         cx.store.reset(self.request.replica)?;
         self.resident.clear();
 
-        // Without trust the stored indexes go too, so that no later start serves from files that this load finds
-        // damaged.
+        // If the files aren't trusted, delete the stored indexes too, so that no later startup serves from files that
+        // this load finds corrupt.
         self.phase = if self.trust == FileTrust::None {
             cx.store.retain_indexes(self.request.replica, &|_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
@@ -302,7 +308,7 @@ impl LoadTask {
         let is_end = merge.slice(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
 
-        // The indexes are stored and attached only after the digest has matched, so the tree never reads a wrong state.
+        // Store and attach the indexes only after the digest matches, so that the tree never serves a wrong state.
         if is_end {
             merge.verify()?;
             for (number, index) in merge.take_indexes().into_iter().enumerate() {
@@ -320,8 +326,9 @@ impl LoadTask {
         let size = stored.as_ref().and_then(|stored| stored.size);
         let plan = cx.store.plan(file.bytes);
 
-        // Two cases call for a read of the whole chain. Without the index of the base, most of the data has to be read
-        // anyway. And if the newest index lacks the size of the state, only all records together give it.
+        // Two cases require reading the whole chain. If the base's index is missing, most of the data has to be read
+        // anyway. And if the newest index doesn't have the state's size, the size can only be computed from all
+        // records.
         if (number == 0 && stored.is_none()) || (number + 1 == self.chain.files.len() && size.is_none()) {
             point!(TreeRebuilt);
             self.trust = FileTrust::None;
@@ -331,7 +338,7 @@ impl LoadTask {
         {
             self.attach(cx.store.as_ref(), number, stored)?;
         } else {
-            // The index is missing, or was made for a larger memory budget. Its own file is enough to make it again.
+            // The index is missing, or was built for a larger memory budget. It can be rebuilt from its own file alone.
             point!(FileReindexed);
             let reader = FileReader::open_to_index(cx.files.as_mut(), &self.directory(), &file.name, Some(plan))?;
             self.chain.files[number].size = size;
@@ -350,7 +357,7 @@ impl LoadTask {
         self.attach(cx.store.as_ref(), number, index)
     }
 
-    /// Gives a file to the tree, and goes on with the next.
+    /// Attaches the file at chain position `number` to the tree, and advances the load to the next file or phase.
     fn attach(&mut self, store: &dyn FileTrees, number: usize, stored: StoredIndex) -> Result<(), TaskError> {
         let file = &self.chain.files[number].description;
         let path = format!("{}/{}", self.directory(), file.name);
@@ -363,12 +370,13 @@ impl LoadTask {
         Ok(())
     }
 
-    /// Locks and sessions come from the files, since a store of indexes could lose one of them without a sign.
+    /// Reads the next batch of memory-resident records, such as locks and sessions. They are read from the checkpoint
+    /// files, because the index store could silently lose one.
     fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let mut slice = cx.slice();
 
-        // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one span covers
-        // them. Each step goes on behind the last key that was read.
+        // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one range scan
+        // covers them. Each step resumes after the last key read.
         let from = self.resident.last().map_or(vec![SPACE_LOCKS], |(last, _)| [&last[..], &[0]].concat());
         let count_max = slice.records_left();
         let span = Span {
@@ -391,22 +399,22 @@ impl LoadTask {
         Ok(())
     }
 
-    /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
-    /// use.
+    /// Removes all of the replica's files except the loaded checkpoint and staging directories that are in use.
     fn clean(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let replica = self.request.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
 
-        // Older sets and the staging directories of earlier runs go. A stream may be filling one of this run right now.
+        // Remove older sets and staging directories from earlier runs. A staging directory from this run may be
+        // receiving a snapshot right now.
         for name in cx.files.list(&root)? {
             if name != set && !cx.stagings.has_name(replica, &name) {
                 cx.files.remove(&format!("{root}/{name}"))?;
             }
         }
 
-        // Any other file in the set is unfinished, was merged, or belongs to a checkpoint that could not be used. Notes
-        // of confirmation stay as long as their checkpoints do.
+        // Any other file in the set is unfinished, was compacted away, or belongs to an unusable checkpoint.
+        // Confirmation markers are kept as long as their checkpoints are.
         cx.store.retain_indexes(replica, &|hash| self.chain.files.iter().any(|file| file.description.hash == hash));
         let mut keep = self.chain.names();
         keep.extend(self.confirmed().map(|(index, digest)| confirmed_name(*index, *digest)));
@@ -416,15 +424,15 @@ impl LoadTask {
             }
         }
 
-        // A damaged file must not come back after a power cut: the next start would trust its stored index. A load
-        // without files has not synced yet what a killed process removed.
+        // A corrupt file must not reappear after a power failure, because the next startup would trust its stored
+        // index. Also, a load without files has not yet fsynced the removals made by a killed process.
         if self.set > 0 && (!self.reasons.is_empty() || self.chain.files.is_empty()) {
             cx.files.sync_directory(&self.directory())?;
         }
         Ok(())
     }
 
-    /// The loaded checkpoints that are confirmed.
+    /// Returns the index and digest of each confirmed checkpoint in the loaded chain.
     fn confirmed(&self) -> impl Iterator<Item = &(LogIndex, Digest)> {
         let is_here =
             |note: &&(LogIndex, Digest)| self.chain.files.iter().any(|file| (file.index, file.digest) == **note);
@@ -471,8 +479,8 @@ impl LoadTask {
     }
 }
 
-/// Whether the files of an install are in staging, synced and verified. The existence of the directory does not prove
-/// that: its name is the hash of a list, and the same files may have been fetched again under it.
+/// Returns whether the files of a snapshot install are staged, fsynced and verified. It isn't enough that the directory
+/// exists: its name is a hash of the manifest, so it may hold a new, incomplete transfer of the same files.
 fn is_staging_verified(
     cx: &mut WorkerContext,
     replica: ReplicaId,
@@ -485,7 +493,7 @@ fn is_staging_verified(
     if let Some(is_verified) = cx.stagings.is_verified(replica, install.staging) {
         return Ok(is_verified);
     }
-    // For a staging directory of an earlier run, the note is the proof, because verification writes it last.
+    // For a staging directory from an earlier run, rely on the confirmation marker, which verification writes last.
     let notes = read_confirmed(cx.files.as_mut(), &staging_directory(replica, install.staging))?;
     let is_noted = notes.contains(&(install.index, install.digest));
     point!(StagingUnverified if !is_noted);
