@@ -1,19 +1,21 @@
-//! The whole algorithm of kv, without IO.
+//! All of kv's algorithms, without any IO.
 //!
-//! Invariant: the crate names no runtime, socket, file, thread, clock or random number, in its manifest or in its code.
-//! Time comes in as a number and randomness as a seed. Effects leave as values. `clippy.toml` refuses types and
-//! functions that would make two runs with the same input differ.
+//! Invariant: neither the crate's code nor its manifest refers to a runtime, socket, file, thread, clock or random
+//! number source. Time is passed in as a number, and randomness as a seed. Side effects are returned as values.
+//! `clippy.toml` bans types and functions that could make two runs with the same input differ.
 //!
-//! Invariant: clients link no consensus code. They use this crate without its feature `node`: types, ring, map and
-//! router. The feature `files` adds states and their files, for the reader of backups.
+//! Invariant: clients don't link any consensus code. They use this crate without the `node` feature, which leaves the
+//! types, hash ring, shard map and router. The `files` feature adds shard states and their checkpoint files, for
+//! reading backups.
 
-// A client uses few of the items that a node does. The others are private then, so that rustc generates no code for them.
+// A client uses only a few of the items that a node does. In client builds the rest are private, so that rustc
+// generates no code for them.
 #![cfg_attr(not(feature = "node"), allow(dead_code, unreachable_pub, unused_imports))]
 
 #[macro_use]
 pub mod points;
 
-// The layers. Each imports only those above it in this list, by their full paths.
+// The crate's layers. Each imports only from the layers listed above it, using their full paths.
 mod model;
 
 mod topics;
@@ -46,7 +48,8 @@ pub mod node;
 #[cfg(all(feature = "node", any(test, feature = "testing")))]
 pub mod testing;
 
-// Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
+// Other crates refer to these modules without the layer prefix, which is also how they appear in the public types of
+// kv-client and kv-server.
 pub use self::{
     membership::{bootstrap, placement},
     model::{
@@ -64,11 +67,11 @@ pub use self::{
     turn::{inbox, io, message, settings},
 };
 
-// Released programs know the module by this name.
+// Alias for compatibility with released code that uses the old module name.
 #[doc(hidden)]
 pub use self::membership::bootstrap as founding;
 
-/// Backups and restores: their requests, the cut, and the reader of their files.
+/// Backups and restores: their requests, the consistent cut across shards, and the reader for backup files.
 pub mod backup {
     #[cfg(feature = "files")]
     pub use crate::{
@@ -78,12 +81,12 @@ pub mod backup {
     pub use crate::{model::backup::*, routing::backup_cut::*};
 }
 
-/// Topics: their keys, records and commands, and the rules by which these change.
+/// Topics: their keys, records and commands, and the rules for updating them.
 pub mod topic {
     pub use crate::{model::topic::*, topics::*};
 }
 
-/// Users, their rights, and the file in which a node keeps them.
+/// Users, their permissions, and the file in which a node stores them.
 pub mod users {
     pub use crate::{model::users::*, storage::users_file::*};
 }

@@ -1,4 +1,5 @@
-//! The long tasks of the checkpoint thread. Each advances in bounded steps, so that none delays the others.
+//! The long-running tasks of the checkpoint thread. Each advances in bounded steps, so that it doesn't delay the
+//! others.
 
 pub(crate) mod child_sum;
 pub(crate) mod compaction;

@@ -1,14 +1,14 @@
-//! The scrub: slowly reads the files of a running replica again. So damage in data that is rarely read is found
-//! while other replicas still have an intact copy.
+//! The scrub, which slowly rereads a running replica's files. It detects corruption in rarely read data while other
+//! replicas still have an intact copy.
 //!
-//! The node names a replica each second, of which the worker reads [some slices](slices_due). Each file is compared with
-//! its hash. A pass ends with the checksums of the indexes in memory.
+//! Once per second, the node picks a replica, and the worker reads [a few slices](slices_due) of that replica's files.
+//! Each file is checked against its hash. A pass ends by verifying the checksums of the in-memory indexes.
 //!
-//! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
-//! files, uses an older checkpoint, or asks a peer.
+//! The scrub doesn't repair anything. After an error the replica is reloaded, which rebuilds the tree from the files,
+//! falls back to an older checkpoint, or fetches the state from a peer.
 //!
-//! *Not checked*: the active and the frozen memtable, which marks compare, and files that a merge replaces during a
-//! pass.
+//! *Not checked*: the active and frozen memtables, which are covered by the digest comparison at each checkpoint mark,
+//! and files that a compaction replaces during a pass.
 
 use std::collections::VecDeque;
 
@@ -28,26 +28,27 @@ use crate::{
     },
 };
 
-/// Most files that one slice reads. Each is opened again.
+/// Maximum number of files read in one scrub step. Each of them has to be reopened.
 const SLICE_FILES_MAX: usize = 16;
 
-/// The longest time of a pass: six days, which leaves one for slices that were dropped.
+/// Maximum duration of a scrub pass: six days, which leaves one day of slack for dropped scrub jobs.
 const PASS_SECONDS: u64 = 6 * 24 * 3_600;
 
-/// The slices to read of a replica that has its turn once in so many seconds as its node has replicas.
+/// Returns how many slices (bounded reads) to scrub per job so that a pass over the replica finishes in time. On a node
+/// with `replicas` replicas, each replica gets a scrub job once every `replicas` seconds.
 pub(crate) fn slices_due(known: &ReplicaFiles, replicas: usize) -> u64 {
     let bytes: u64 = known.files.iter().map(|file| file.description.bytes).sum();
     bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * SLICE_BYTES_MAX as u64) + 1
 }
 
-/// The progress of a pass over one replica.
+/// The progress of a scrub pass over one replica's files.
 pub(crate) struct Scrub {
-    /// Files that are still to be read. The first may have been read in part.
+    /// The files that remain to be scrubbed. The first one may be partially read.
     files: VecDeque<FileDescription>,
     part: FileProgress,
 }
 
-/// The progress within a file.
+/// The scrub's progress within a single file.
 #[derive(Default)]
 struct FileProgress {
     offset: u64,
@@ -61,7 +62,7 @@ impl Scrub {
         Self { files, part: FileProgress::default() }
     }
 
-    /// Reads the next slice. Returns `true` at the end of the pass.
+    /// Scrubs the next slice of the replica's files. Returns `true` once the pass is complete.
     pub(crate) fn step(
         &mut self,
         (files, store): (&mut dyn FileDisk, &dyn FileTrees),
@@ -89,8 +90,8 @@ impl Scrub {
         for _ in 0..SLICE_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
 
-            // A merge may have replaced the file since the pass began. The new file was read back when it was written,
-            // and the next pass will cover it.
+            // A compaction may have replaced the file since the pass began. The new file was read back when it was
+            // written, and the next pass will cover it.
             if known.files.iter().any(|have| have.description == *file) {
                 let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left)?;
                 step.bytes += read;
@@ -108,7 +109,8 @@ impl Scrub {
 }
 
 impl FileProgress {
-    /// Reads the next piece of a file, and checks the hash at its end. Returns the number of bytes read.
+    /// Reads the next chunk of a file, and checks the file's hash on reaching the end. Returns the number of bytes
+    /// read.
     fn read(
         &mut self,
         files: &mut dyn FileDisk,
@@ -117,18 +119,19 @@ impl FileProgress {
         bytes_max: usize,
     ) -> Result<usize, CorruptFile> {
         let unreadable = |error: DiskError| CorruptFile(format!("{path}: {error}"));
-        // Otherwise the system would return pages from its cache, which say nothing about the disk.
+        // Evict the range from the page cache first, since cached pages say nothing about what is on disk.
         files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
         let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
 
-        // The hash covers all bytes but the last ones, which store it. Those can rot too, so they are compared as well.
+        // The hash covers everything except the final bytes that store it. Those can be corrupted too, so they are
+        // compared as well.
         let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));
         self.hasher.write(hashed);
         self.tail.extend_from_slice(tail);
         self.offset += bytes.len() as u64;
 
-        // An empty read before the expected end means that the file was cut short.
+        // An empty read before the expected end means that the file was truncated.
         let is_over = self.offset >= file.bytes || bytes.is_empty();
         let is_whole =
             self.offset == file.bytes && self.hasher.finish_128() == file.hash && self.tail == file.hash.to_le_bytes();

@@ -1,4 +1,5 @@
-//! Sums the data in each slice of a shard's arc, which shows whether splits would part it.
+//! Measures the data size in each slice of a shard's arc (hash range), which shows whether splitting the shard would
+//! divide its data.
 
 use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
@@ -13,9 +14,9 @@ use crate::{
 pub(crate) struct SlicesTask {
     shard: ShardId,
     pub(crate) replica: ReplicaId,
-    /// The task ends as soon as some cut leaves so many bytes on each side.
+    /// The task stops early as soon as some split point leaves at least this many bytes on each side.
     enough_bytes: u64,
-    /// The sums so far.
+    /// The checkpoint reader and the slice sizes measured so far, or `None` until the checkpoint is opened.
     reading: Option<(ConfirmedReader, SliceSizes)>,
 }
 
@@ -24,7 +25,7 @@ impl SlicesTask {
         Self { shard, replica, enough_bytes, reading: None }
     }
 
-    /// The checkpoint that is being read.
+    /// Returns the index of the checkpoint being read, whose files must be protected from compaction.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         self.reading.as_ref()?.0.pin()
     }
@@ -45,7 +46,7 @@ impl SlicesTask {
     }
 
     fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, CorruptFile> {
-        // The first step opens the checkpoint. The sums start over if a load or a merge has replaced its files since.
+        // The first step opens the checkpoint. Start over if a load or compaction has since replaced its files.
         let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;
             self.reading = opened.and_then(|(reader, header)| Some((reader, SliceSizes::empty(header.arc?))));
@@ -60,7 +61,8 @@ impl SlicesTask {
             }
         }
 
-        // Keys come in their own order, not in that of their positions. So evenly spread keys end the read early.
+        // Records arrive in key order, not in ring position order, so the read stops early if the keys are evenly
+        // distributed.
         Ok(if is_end || slices.can_be_split(self.enough_bytes) { Progress::Done } else { Progress::More })
     }
 }

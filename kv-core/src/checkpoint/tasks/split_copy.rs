@@ -1,21 +1,21 @@
-//! Makes the first checkpoint of a split child from the checkpoints of its parent on the same node.
+//! Creates a split child's first checkpoint from the checkpoints of its parent on the same node.
 //!
-//! A shard may have gigabytes, and the child's keys get no answer between the split and the end of this copy. So the
-//! copy has two parts, and only the short one comes after the split:
+//! A shard may hold gigabytes, and the child's keys are unavailable from the split until this copy finishes. The copy
+//! therefore has two phases, and only the short one runs after the split:
 //!
-//! 1. [`CopyGoal::Base`], while the split is only planned: copies the child's records from the parent's newest confirmed
-//!    checkpoint into a base. Each checkpoint that the parent confirms meanwhile follows as a delta.
-//! 2. [`CopyGoal::First`], once a checkpoint that names the split is confirmed: copies the parent's deltas since then into
-//!    one last delta, whose footer is the child's first state.
+//! 1. [`CopyGoal::Base`], while the split is only planned: copies the child's records from the parent's newest
+//!    confirmed checkpoint into a base. Each checkpoint that the parent confirms in the meantime is added as a delta.
+//! 2. [`CopyGoal::First`], once a checkpoint that includes the split is confirmed: copies the parent's remaining deltas
+//!    into one last delta, whose footer describes the child's initial state.
 //!
-//! If part 1 is missing, or a merge has replaced the deltas that part 2 needs, part 2 copies everything. That is
-//! slower, and gives the same state: the parent changes no record of the child until the split is settled.
+//! If phase 1 didn't run, or a compaction replaced the deltas that phase 2 needs, phase 2 copies everything. That is
+//! slower but yields the same state, because the parent doesn't modify the child's records until the split is settled.
 //!
-//! The digest is summed on the way, and each file is read back and given to the child's tree, as at any checkpoint. So
-//! the child's first load has nothing left to verify.
+//! As for any checkpoint, the digest is computed during the write, and each file is read back and attached to the
+//! child's tree. The child's first load therefore has nothing left to verify.
 //!
-//! Invariant: these files count for nothing before the log has a record that creates the replica. The next attempt
-//! removes what an interrupted one has left.
+//! Invariant: these files have no effect until the WAL has a record that creates the replica. The next attempt removes
+//! whatever an interrupted attempt left behind.
 
 use bytes::Bytes;
 
@@ -38,25 +38,26 @@ use crate::{
     storage::disk::DiskError,
 };
 
-/// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
+/// Maximum number of times that a split's advance copy catches up with a newer parent checkpoint. Each catch-up adds a
+/// file.
 const CATCH_UPS_MAX: u32 = 24;
-/// So many of the first copies may be slowed down. The later ones are short, and have to outrun the writes.
+/// Number of initial copy rounds that may be throttled. Later rounds are short, and have to outpace the writes.
 const THROTTLED_COPIES: u32 = 3;
 
 pub(crate) struct SplitCopyTask {
-    /// The replica that is read.
+    /// The parent replica to copy from.
     from: ReplicaId,
-    /// The replica that is made.
+    /// The child replica being created.
     to: ReplicaId,
     goal: CopyGoal,
     phase: Phase,
 }
 
-/// The state that is made.
+/// Which state of a split child a copy task should produce.
 pub(crate) enum CopyGoal {
-    /// That of the newest confirmed checkpoint, before the split.
+    /// An advance copy from the parent's newest confirmed checkpoint, made before the split happens.
     Base(Box<Split>),
-    /// That at the split.
+    /// The child's initial state, as of the split.
     First(Box<SplitChild>),
 }
 
@@ -71,7 +72,7 @@ struct CopyProgress {
     writer: FileWriter,
     sum: RecordSum,
     split_child: SplitChild,
-    /// Whether the new replica has a base already.
+    /// Whether the copy writes a delta, because the child replica already has a base.
     is_delta: bool,
     copied: CopiedState,
 }
@@ -85,7 +86,7 @@ impl SplitCopyTask {
         self.from
     }
 
-    /// The checkpoint of the parent that is being copied.
+    /// Returns the index of the parent checkpoint being copied, whose files must be protected from compaction.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
         match &self.phase {
             Phase::Begin => None,
@@ -94,7 +95,8 @@ impl SplitCopyTask {
         }
     }
 
-    /// Whether no caller waits for the copy.
+    /// Returns whether the copy may be throttled. That is true for the first rounds of an advance copy, which no client
+    /// is waiting for.
     pub(crate) fn can_wait(&self) -> bool {
         let copied = match &self.phase {
             Phase::Begin => return false,
@@ -135,7 +137,7 @@ impl SplitCopyTask {
         Ok(Progress::More)
     }
 
-    /// Removes what was made.
+    /// Aborts the copy, and removes the child replica's files and tree.
     pub(crate) fn abandon(&self, cx: &mut WorkerContext) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);
@@ -149,13 +151,13 @@ impl SplitCopyTask {
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
         let Some(known) = known else { return Err(CorruptFile("the state is not loaded".to_owned()).into()) };
 
-        // Only confirmed files are copied. A damaged parent must not pass its state on to a child that nobody has
-        // compared yet.
+        // Copy only confirmed files. A corrupt parent must not pass its state on to a child whose digest has not been
+        // compared with other replicas yet.
         let source = known.directory(self.from);
         let files = known.confirmed_files();
 
-        // A prepared base follows each newer confirmed checkpoint, so that little is left to copy after the cut. That
-        // ends once the parent's arc has been cut, or the child has enough files.
+        // The advance copy catches up with each newer confirmed checkpoint, so that little is left to copy after the
+        // split. It stops once the parent's arc has been split, or the child has reached the catch-up limit.
         let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
         if let (CopyGoal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
@@ -166,14 +168,14 @@ impl SplitCopyTask {
             }
         }
 
-        // The child's first state needs a checkpoint that includes the split. A base can come from any.
+        // The child's initial state needs a checkpoint that includes the split. An advance copy can use any checkpoint.
         let least = match &self.goal {
             CopyGoal::Base(_) => LogIndex(0),
             CopyGoal::First(split_child) => split_child.index,
         };
         if files.last().is_none_or(|newest| newest.index < least) {
             if matches!(self.goal, CopyGoal::Base(_)) {
-                // The whole state is still in memory, and so small that there is nothing to prepare.
+                // The whole state is still in memory, and is so small that there is nothing to prepare.
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
                 return Ok(Progress::Done);
             }
@@ -182,14 +184,15 @@ impl SplitCopyTask {
 
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
             CopyGoal::Base(_) => true,
-            // A base from a checkpoint before an earlier split has the records of that split's shard too.
+            // An advance copy from a checkpoint that predates an earlier split also contains the records of that
+            // split's child.
             CopyGoal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
         let size = base.map(|base| base.size);
         let read = files.last().map(|newest| (newest.index, newest.digest)).unwrap_or_default();
 
-        // The base is of use only while the parent still has the file that it was copied from, and so the deltas behind
-        // it.
+        // The advance copy is usable only while the parent still has the file that it was copied from, and thus the
+        // deltas that follow that file.
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))
@@ -198,7 +201,7 @@ impl SplitCopyTask {
         let names = names(&files[base.as_ref().map_or(0, |(_, from)| *from)..]);
         let target = set_directory(self.to, 1);
 
-        // Without a usable base the copy starts over, so whatever an earlier attempt has left goes first.
+        // Without a usable advance copy, start over, after removing whatever an earlier attempt left behind.
         if base.is_none() {
             self.abandon(cx)?;
             cx.files.create_directory(&target)?;
@@ -211,11 +214,11 @@ impl SplitCopyTask {
             reader.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
             CopyGoal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
-            // The job has waited for so long that the parent may have discarded the records.
+            // The job was queued for so long that the parent may have discarded the child's records.
             CopyGoal::First(_) => return Err(CorruptFile("the split is settled already".to_owned()).into()),
             CopyGoal::Base(split) => {
-                // The split is only planned, so the child gets the header that it would have if the cut were at this
-                // checkpoint.
+                // The split is only planned, so give the child the header that it would have if the split happened at
+                // this checkpoint.
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
                     return Err(CorruptFile("the shard is split already".to_owned()).into());
                 };
@@ -223,7 +226,7 @@ impl SplitCopyTask {
             }
         };
 
-        // A delta goes on from the digest and the size of the prepared base. A full copy starts from nothing.
+        // A delta continues from the digest and size of the advance copy. A full copy starts from an empty state.
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, &split_child.header(), based_on, cx.compressed_block_bytes);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
@@ -262,11 +265,11 @@ impl SplitCopyTask {
                 return self.begin(cx, step);
             }
             CopyGoal::First(_) => {
-                // The state follows from a confirmed one, so it may be given to peers at once.
+                // The state is derived from a confirmed checkpoint, so it can be sent to peers immediately.
                 let confirmed = (footer.header.index, footer.digest);
                 record_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
 
-                // The child's first load finds the state in `copied`, and so does not verify the files again.
+                // The child's first load finds the state in `copied`, and skips verifying the files again.
                 cx.prepared.remove(&replica);
                 cx.copied.insert(replica, copied);
                 step.events.push(CheckpointEvent::SplitCopied { shard, replica, footer });
@@ -277,7 +280,7 @@ impl SplitCopyTask {
 }
 
 impl CopyProgress {
-    /// Copies the next records. Returns the next phase after the last one.
+    /// Copies the next batch of records. Returns the task's next phase once all records are copied.
     fn step(
         &mut self,
         to: ReplicaId,
@@ -292,7 +295,7 @@ impl CopyProgress {
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
         let own: Vec<(RecordKey, Option<Bytes>)> = records.into_iter().filter_map(own).collect();
         for some in own.chunks(LOOKUP_RECORDS_MAX) {
-            // The digest is a sum, so each record that replaces an older one takes that one out.
+            // The digest is a sum of record hashes, so subtract each old record that is being replaced.
             if self.is_delta {
                 let keys: Vec<&[u8]> = some.iter().map(|(key, _)| &key[..]).collect();
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
@@ -303,7 +306,7 @@ impl CopyProgress {
                 }
             }
 
-            // A tombstone of the parent matters only if the child has an older file with a record to hide.
+            // A tombstone from the parent is needed only if the child has an older file with a record to shadow.
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
@@ -318,7 +321,7 @@ impl CopyProgress {
             return Ok(None);
         }
 
-        // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
+        // Only a whole chain can be checked against its digest. Deltas alone were verified by their file hashes.
         if !self.is_delta {
             self.reader.verify()?;
         }
@@ -327,7 +330,7 @@ impl CopyProgress {
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(cx.files.as_mut(), footer.clone())?;
 
-        // Closing needs the writer by value. The one left in its place is never used, since this phase ends here.
+        // Closing needs the writer by value. The placeholder is never used, since this phase ends here.
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), &footer.header, None, 0));
         let closing = ClosingFile::for_tree(Box::new(writer), description, cx.store.as_ref());
         let copied = CopiedState { footer, ..std::mem::take(&mut self.copied) };

@@ -1,7 +1,9 @@
-//! Proves a checkpoint that was loaded from stored indexes: reads all its files, and compares their sum with the digest.
+//! Verifies a checkpoint that was loaded from stored indexes, by reading all its files and checking their records
+//! against the digest.
 //!
-//! Until then the files may be rotten, and the replica serves all the same. Each read is checked against the checksum of
-//! its section, each merge against the hashes of its sources, and a peer verifies what it receives. Only a split waits.
+//! The replica serves requests in the meantime, even though its files may be corrupt. This is safe because each read is
+//! checked against its section's checksum, each compaction checks the hashes of its inputs, and peers verify the files
+//! they receive. Only a split waits for the verification.
 
 use super::context::WorkerContext;
 use crate::{
@@ -17,13 +19,13 @@ pub(crate) struct LoadVerificationTask {
     replica: ReplicaId,
     directory: String,
     names: Vec<String>,
-    /// The checkpoint that is read. No merge may take its files.
+    /// The log index of the checkpoint being verified. Its files must not be compacted in the meantime.
     pub(crate) index: LogIndex,
     reader: Option<MergedReader>,
 }
 
 impl LoadVerificationTask {
-    /// Proves the newest checkpoint of a replica.
+    /// Creates a task that verifies a replica's newest checkpoint.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles) -> Self {
         let directory = known.directory(replica);
         let index = known.footer.header.index;
@@ -43,7 +45,7 @@ impl LoadVerificationTask {
             return Ok(Progress::More);
         }
 
-        // Each file has matched its own hash by now. Only the digest shows that together they are the right state.
+        // Each file has matched its own hash by now, but only the digest shows that together they form the right state.
         reader.verify()?;
         cx.replicas.entry(self.replica).and_modify(|known| known.record_verified(self.index));
         Ok(Progress::Done)

@@ -1,11 +1,12 @@
-//! Writes a checkpoint: a frozen memtable becomes a file, which the tree then reads.
+//! Writes a checkpoint by flushing a frozen memtable to a file, which is then attached to the replica's tree.
 //!
-//! The tree still has the state of the previous checkpoint. The old record of a changed key is read from it, to
-//! compute the new digest from the previous one, unless the [`HashCache`] has that record.
+//! During the write, the tree still holds the previous checkpoint's state. The new digest is computed incrementally
+//! from the previous one, which requires the old record of each changed key. That record is read from the tree, unless
+//! the [`HashCache`] has its hash.
 //!
-//! The file is written under a temporary name, synced, read back, and renamed, and the rename is synced: then the
-//! checkpoint is durable. The tree gets the file in the same step, so that no merge can take the file away before. The
-//! first checkpoint of a replica is a base.
+//! The file is written under a temporary name, fsynced, read back and renamed. The checkpoint is durable once the
+//! rename is fsynced. The file is attached to the tree in that same step, so that no compaction can remove it first. A
+//! replica's first checkpoint is a base.
 
 use crate::{
     checkpoint::{
@@ -33,32 +34,34 @@ use crate::{
     },
 };
 
-/// Number of old records that are read at once. Values may have 1 MiB each, and are all returned at once.
+/// Maximum number of old records looked up per batch. Each value can be up to 1 MiB, and a batch returns all its values
+/// together.
 pub(crate) const LOOKUP_RECORDS_MAX: usize = 16;
 
-/// A delta with more bytes of keys and values stays raw until it is merged.
+/// Maximum total size of keys and values for which a new delta is compressed. Larger deltas stay uncompressed until
+/// they are compacted.
 ///
-/// Only sustained writes make such deltas. All but the last few are merged soon, so compressing them would waste CPU
-/// when it is scarce. A small delta costs little CPU, and may stay for long.
+/// Only sustained writes produce large deltas. All but the last few are compacted soon, so compressing them would waste
+/// CPU just when it is scarce. A small delta is cheap to compress, and may stay on disk for a long time.
 const COMPRESSED_DELTA_BYTES_MAX: usize = 512 * 1024;
 
 pub(crate) struct WriteTask {
     shard: ShardId,
     replica: ReplicaId,
     table: FrozenMemtable,
-    /// The positions of its records, ordered by key; made when the checkpoint begins.
+    /// The offsets of the memtable's records, sorted by key. Computed when the write begins.
     order: Vec<RecordOffset>,
     header: StateHeader,
-    /// The size of the state with the records written so far.
+    /// The size of the state, including the records written so far.
     size: StateSize,
-    /// The replica's cache, with the records written so far.
+    /// The replica's hash cache, updated with the records written so far.
     hashes: Option<HashCache>,
-    /// The bytes of their long values.
+    /// Total size of the large values written so far.
     large_value_bytes: usize,
     phase: Phase,
 }
 
-/// A key of the memtable, with its record after and before the checkpoint.
+/// A changed key from the memtable, with its old and new record.
 struct Change<'a> {
     key: &'a [u8],
     value: Option<&'a [u8]>,
@@ -68,7 +71,7 @@ struct Change<'a> {
 
 enum Phase {
     Begin,
-    /// Writes the records. `done` counts those that are written.
+    /// Writes the memtable's records to the file. `done` is the number of records processed so far.
     Records {
         writer: Box<FileWriter>,
         sum: RecordSum,
@@ -107,8 +110,8 @@ impl WriteTask {
             Phase::Close(closing, footer) => {
                 closing.store_index(cx.store.as_ref(), self.replica, Some(self.size));
                 if let Some(description) = closing.step(cx.files.as_mut(), step)? {
-                    // The file is durable even if the tree can't take it. So the checkpoint is recorded and reported
-                    // first, and only then a failure of the tree.
+                    // The file is durable even if attaching it to the tree fails. So record and report the checkpoint
+                    // first, and only then return the tree's error.
                     let footer = std::mem::take(footer);
                     let attached = closing.attach(cx.store.as_ref(), self.replica);
                     let saved_bytes = closing.writer.saved_bytes();
@@ -124,7 +127,7 @@ impl WriteTask {
         Ok(Progress::More)
     }
 
-    /// Removes the unfinished file.
+    /// Aborts the checkpoint write and removes its unfinished file.
     pub(crate) fn abandon(&mut self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         match &self.phase {
             Phase::Records { writer, .. } => files.remove(&writer.unfinished_path()),
@@ -133,7 +136,7 @@ impl WriteTask {
         }
     }
 
-    /// Returns the memtable and the header, so that the checkpoint can be tried again.
+    /// Returns a `NoSpace` event that hands back the memtable and header, so that the checkpoint can be retried.
     pub(crate) fn no_space_event(&self) -> CheckpointEvent {
         let table = self.table.clone();
         let header = self.header.clone();
@@ -152,8 +155,8 @@ impl WriteTask {
             return Err(CorruptFile("the checkpoint is not above the one before".to_owned()).into());
         }
 
-        // The first checkpoint creates the directories. Closing the file syncs only the innermost one, so the names
-        // above it are synced here.
+        // The first checkpoint creates the directories. Closing the file fsyncs only the innermost one, so fsync its
+        // ancestors here.
         if known.set == 0 {
             known.set = 1;
         }
@@ -169,7 +172,8 @@ impl WriteTask {
         let compressed_block_bytes = if stays_raw { 0 } else { cx.compressed_block_bytes };
         let writer = Box::new(FileWriter::new(directory, &self.header, based_on, compressed_block_bytes));
 
-        // Digest and size go on from those of the previous checkpoint, so only the changed records have to be read.
+        // The digest and size are updated incrementally from the previous checkpoint's, so only the changed records
+        // have to be read.
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
         self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
@@ -184,8 +188,8 @@ impl WriteTask {
         Ok(())
     }
 
-    /// Whether the records exceed [`COMPRESSED_DELTA_BYTES_MAX`]. The memtable's own size would not do: it counts
-    /// replaced records too, and replicas with the same records must write the same file.
+    /// Returns whether the records to write exceed [`COMPRESSED_DELTA_BYTES_MAX`]. The memtable's own size can't be
+    /// used, because it includes overwritten records, and replicas with the same records must write identical files.
     fn is_large(&self) -> bool {
         let mut bytes = 0;
         self.order.iter().any(|place| {
@@ -213,7 +217,7 @@ impl WriteTask {
         }
         read_old_records(&mut changes, sum, cx.store.as_ref(), self.replica)?;
 
-        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one.
+        // The digest is a sum of record hashes, so for each changed key, subtract the old record and add the new one.
         for Change { key, value, new, old } in changes {
             sum.replace(old.map_or(0, |old| old.hash), new.map_or(0, |new| new.hash));
             if let Some(old) = old {
@@ -226,8 +230,8 @@ impl WriteTask {
                 }
             }
 
-            // A tombstone is needed only where it has a record to hide. Records of a child that this checkpoint drops
-            // are left out too: if the file is the first base, no merge would become due to remove them.
+            // Write a tombstone only if there is a record to shadow. Also omit the records of split children that this
+            // checkpoint drops: if this file is the first base, no compaction would be triggered to remove them.
             if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
                 writer.push(key, value);
             }
@@ -237,7 +241,7 @@ impl WriteTask {
         slice.report(step);
 
         if *done == self.order.len() {
-            // The records of dropped children were counted like all others, so their listed sums and sizes come out
+            // The records of dropped children were counted like any others, so subtract their recorded sums and sizes
             // once, at the end.
             sum.subtract_dropped(dropped);
             self.size.subtract_dropped(dropped);
@@ -282,7 +286,7 @@ fn hashed(sum: &mut RecordSum, key: &[u8], value: &[u8]) -> HashedRecord {
     HashedRecord { hash: sum.record_hash(key, value), value_bytes: value.len() }
 }
 
-/// Reads from a tree the old records that the cache did not have.
+/// Fills in the old record of each change that missed the hash cache, by looking the key up in the tree.
 fn read_old_records(
     changes: &mut [Change<'_>],
     sum: &mut RecordSum,
@@ -292,7 +296,7 @@ fn read_old_records(
     let mut missed: Vec<_> = changes.iter_mut().filter(|change| change.old.is_none()).collect();
     let keys: Vec<_> = missed.iter().map(|change| change.key).collect();
 
-    // The tree may answer for only the first few keys, if their values are large.
+    // If values are large, the tree may return results for only the first few keys.
     let mut done = 0;
     while done < keys.len() {
         for old in store.get_first(tree, &keys[done..])? {

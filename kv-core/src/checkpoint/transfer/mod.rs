@@ -1,4 +1,4 @@
-//! Checkpoint files on their way between replicas: the sender offers them, the receiver stages and verifies them.
+//! Transfers checkpoint files between replicas. The sender offers the files, and the receiver stages and verifies them.
 
 pub(crate) mod offers;
 pub(crate) mod staging;

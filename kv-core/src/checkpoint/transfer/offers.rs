@@ -1,8 +1,8 @@
-//! Offers: checkpoints that are being read for peers. Their files are kept until the stream is done, even if they are
-//! merged meanwhile.
+//! Tracks offers: checkpoints that are being streamed to peers or to a backup. Their files are retained until the
+//! stream finishes, even if they are compacted in the meantime.
 //!
-//! Files are hashed while they are read. If a file has been damaged since it was loaded, its receiver would refuse it.
-//! The sender must find the damage itself, or it would send the file again and again.
+//! Files are hashed as they are read. A receiver would reject a file that was corrupted after it was loaded, so the
+//! sender must detect the corruption itself, or it would resend the file forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,13 +20,13 @@ use crate::{
     storage::disk::{DiskError, FileDisk},
 };
 
-/// Most bytes of a file in one chunk for a peer.
+/// Maximum size of a checkpoint file chunk sent to a peer.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// Most offers for peers at a time; one more fails.
+/// Maximum number of checkpoints offered to peers concurrently. Further offers fail.
 pub const OFFERS_MAX: usize = 16;
 
-/// The files of one stream, by their number in the manifest.
+/// A checkpoint that is being streamed. Holds the paths of its files, in manifest order.
 #[derive(Debug)]
 struct Offer {
     shard: ShardId,
@@ -34,18 +34,18 @@ struct Offer {
     index: LogIndex,
     paths: Vec<String>,
     reading: Option<FileProgress>,
-    /// Otherwise it is for a backup.
+    /// Whether the checkpoint is being streamed to a peer rather than to a backup.
     is_for_peer: bool,
 }
 
-/// A file that is being read from its start, piece by piece.
+/// The running hash of an offered file that is being read sequentially from its start.
 struct FileProgress {
     file: u32,
     offset: u64,
     hasher: Box<XxHash3_128>,
 }
 
-/// An offered file that has been damaged since it was loaded.
+/// An error for an offered checkpoint file that became corrupt after it was loaded.
 #[derive(Debug)]
 pub(crate) struct CorruptOfferedFile {
     pub(crate) shard: ShardId,
@@ -53,18 +53,18 @@ pub(crate) struct CorruptOfferedFile {
     pub(crate) reason: String,
 }
 
-/// The hash at the end of a file, which covers all bytes before it.
+/// Size of the hash at the end of a checkpoint file, which covers all preceding bytes.
 const HASH_BYTES: u64 = 16;
 
-/// All offers.
+/// The checkpoints currently offered to peers and backups, and the files retained for them.
 #[derive(Debug)]
 pub(crate) struct Offers {
-    /// Most bytes of one piece.
+    /// Maximum size of a file chunk returned by one read.
     pub(crate) chunk_bytes_max: usize,
     offers: BTreeMap<u64, Offer>,
-    /// Files that only offers still need.
+    /// The paths of obsolete files that are retained only because an offer still uses them.
     unneeded: BTreeSet<String>,
-    /// The checkpoints on which further snapshots may build, between their streams.
+    /// The checkpoint of each replica that stays pinned between streams, because a follow-up snapshot may build on it.
     pins: BTreeMap<ReplicaId, LogIndex>,
 }
 
@@ -80,8 +80,8 @@ impl Default for Offers {
 }
 
 impl Offers {
-    /// Offers a replica's newest confirmed checkpoint. An unconfirmed one never leaves the node, because a wrong state
-    /// that spreads could outvote the right one.
+    /// Offers a replica's newest confirmed checkpoint for streaming. Unconfirmed checkpoints never leave the node,
+    /// because a wrong state that spread could outvote the correct one.
     pub(crate) fn offer(
         &mut self,
         disk: &mut dyn FileDisk,
@@ -92,7 +92,7 @@ impl Offers {
     ) -> CheckpointEvent {
         let failed = CheckpointEvent::OfferFailed { stream };
 
-        // Offers for a backup don't count, because a backup needs all shards at once.
+        // Backup offers don't count towards the limit, because a backup needs all shards at the same time.
         let has_capacity = !is_for_peer || self.offers.values().filter(|offer| offer.is_for_peer).count() < OFFERS_MAX;
         let Some(known) = known.filter(|known| known.is_loaded && has_capacity) else {
             return failed;
@@ -102,7 +102,8 @@ impl Offers {
         let Some(newest) = files.last().filter(|_| files.len() <= MANIFEST_FILES_MAX) else { return failed };
         let directory = known.directory(replica);
 
-        // Only the newest footer is read here. Damage elsewhere shows when the pieces are read, or at the receiver.
+        // Only the newest footer is read here. Corruption elsewhere is detected when the chunks are read, or by the
+        // receiver.
         let Ok(end) = read_end(disk, &directory, &newest.description.name) else { return failed };
         let Footer { header, digest } = end.footer.footer;
         if end.description != newest.description {
@@ -116,8 +117,8 @@ impl Offers {
         CheckpointEvent::Offered { stream, manifest, header }
     }
 
-    /// Reads a piece of an offered file. If it can't be read, the piece is empty, and the stream ends. Also returns the
-    /// damage of the file, if this piece shows it.
+    /// Reads a chunk of an offered file. If the read fails, the chunk is empty, which terminates the stream. Also
+    /// returns an error if this read revealed that the file is corrupt.
     pub(crate) fn read(
         &mut self,
         files: &mut dyn FileDisk,
@@ -132,7 +133,7 @@ impl Offers {
         (CheckpointEvent::PieceRead { stream, file, offset, bytes }, corruption)
     }
 
-    /// Sets or ends the pin of a replica that outlives its offers.
+    /// Pins a replica's checkpoint independently of any offer, or releases that pin if `index` is `None`.
     pub(crate) fn pin(&mut self, replica: ReplicaId, index: Option<LogIndex>) {
         match index {
             Some(index) => self.pins.insert(replica, index),
@@ -140,25 +141,26 @@ impl Offers {
         };
     }
 
-    /// Ends an offer, and removes the files that only this offer still needed.
+    /// Releases a stream's offer, and removes the obsolete files that no other offer uses.
     pub(crate) fn release(&mut self, files: &mut dyn FileDisk, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
 
-        // Other offers may share these files. Those that are still offered go back into the set.
+        // Other offers may share these files. Any that are still offered are put back into `unneeded`.
         let unneeded = std::mem::take(&mut self.unneeded);
         self.remove_unless_offered(files, unneeded)
     }
 
-    /// The checkpoints of a replica on which receivers build.
+    /// Returns the indexes of the replica's checkpoints that receivers depend on, either through an offer or through a
+    /// pin.
     pub(crate) fn pins(&self, replica: ReplicaId) -> impl Iterator<Item = LogIndex> {
         let offered = self.offers.values().filter(move |offer| offer.replica == replica).map(|offer| offer.index);
         offered.chain(self.pins.get(&replica).copied())
     }
 
-    /// Ends all offers of a replica, because its files are about to change.
+    /// Cancels all offers of a replica whose files are about to change.
     pub(crate) fn drop_replica(&mut self, replica: ReplicaId) {
-        // A load may fall back to the files that only these offers have kept, so no later release may remove them. The
-        // load removes them itself if it doesn't need them.
+        // A load may fall back to files that were retained only for these offers, so a later release must not remove
+        // them. The load removes them itself if it doesn't need them.
         let dropped = self.offers.values().filter(|offer| offer.replica == replica);
         for path in dropped.flat_map(|offer| &offer.paths) {
             self.unneeded.remove(path);
@@ -167,7 +169,8 @@ impl Offers {
         self.offers.retain(|_, offer| offer.replica != replica);
     }
 
-    /// Removes files. Those that are part of an offer are removed when the offer ends.
+    /// Removes the given files. For a file that is currently offered, removal is deferred until its offers are
+    /// released.
     pub(crate) fn remove_unless_offered(
         &mut self,
         files: &mut dyn FileDisk,
@@ -186,7 +189,8 @@ impl Offers {
 }
 
 impl Offer {
-    /// A piece of a file, and the damage of the file, if this piece shows it; `None` if there is no such file.
+    /// Reads a chunk of one of the offer's files, along with an error if the read revealed corruption. Returns `None`
+    /// if the offer has no such file.
     fn read(
         &mut self,
         files: &mut dyn FileDisk,
@@ -202,8 +206,8 @@ impl Offer {
             return Some((Bytes::new(), corruption("was offered and can't be read")));
         };
 
-        // The hash needs the pieces in order from the file's start. A piece that is sent again leaves it as it is, and
-        // a stream that resumes in the middle of a file is checked only by its receiver.
+        // Hashing requires the chunks in order from the start of the file. A resent chunk doesn't affect the hash, and
+        // a stream that resumes mid-file is checked only by the receiver.
         if offset == 0 {
             self.reading = Some(FileProgress { file, offset: 0, hasher: Box::default() });
         }
@@ -218,7 +222,7 @@ impl Offer {
             return Some((bytes, None));
         }
 
-        // A file ends with the hash of all its other bytes.
+        // A file ends with the hash of all its preceding bytes.
         let stated = files.read(path, size.saturating_sub(HASH_BYTES), HASH_BYTES as usize).unwrap_or_default();
         let is_whole = stated[..] == reading.hasher.finish_128().to_le_bytes();
         let corruption = if is_whole { None } else { corruption("was offered and is damaged") };
@@ -232,7 +236,7 @@ impl std::fmt::Debug for FileProgress {
     }
 }
 
-/// The index of the checkpoint that an offered file leads to.
+/// Returns the log index of the checkpoint that an offered file completes, parsed from the file's name.
 pub(crate) fn index_of(file: &FileDescription) -> Option<LogIndex> {
     parse_file_name(&file.name).map(|(_, index)| index)
 }

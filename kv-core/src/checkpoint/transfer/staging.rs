@@ -1,21 +1,23 @@
-//! Staging: collects the files of a peer's checkpoint in a directory named after them, where they are
-//! [verified](super::verify) before they are used.
+//! Collects the files of a peer's checkpoint in a staging directory named after their hash, where they are
+//! [verified](super::verify) before use.
 //!
-//! Files that the replica already has are linked, or copied on a disk without links. Their hashes are checked, and a
-//! damaged one is fetched instead. Only in a *further round*, when the replica has not caught up with its last snapshot
-//! and needs the next, links are not read: rounds must get shorter, and these files have just been verified.
+//! Files that the replica already has are hard-linked, or copied if the disk doesn't support links. Their hashes are
+//! checked, and a corrupt file is fetched from the peer instead. The exception is a *follow-up round*, in which the
+//! replica is still behind after its last snapshot and needs another one. Linked files are then not reread, because
+//! each round must be shorter than the last, and those files were only just verified.
 //!
-//! When a stream breaks off, its files are kept. The next stream of the same checkpoint continues in the middle of a
-//! file, and a stream of another checkpoint takes over the files that both share. So a replica has at most one directory
-//! that is being filled. Kept files are verified with all others. If verification fails, the directory is removed and
-//! the next stream starts over.
+//! If a stream is interrupted, its files are kept. The next stream of the same checkpoint resumes mid-file, and a
+//! stream of a different checkpoint takes over the files that the two have in common. A replica thus fills at most one
+//! staging directory at a time. Kept files are verified along with the rest. If verification fails, the directory is
+//! removed and the next stream starts over.
 //!
-//! Invariant: the name of a staging directory does not prove its content, because the same files may be fetched again
-//! under it. Only the note that the verification writes last proves that the files are synced and verified.
+//! Invariant: a staging directory's name guarantees nothing about its contents, because the same files may be fetched
+//! again under that name. Only the confirmation marker, which verification writes last, shows that the files are
+//! fsynced and verified.
 //!
-//! A staging directory is removed when the process restarts, unless the log's install names it. After a power failure,
-//! files that were never synced may be incomplete, and it would cost more to find that out at the end of a stream than
-//! to start over.
+//! Staging directories are removed when the process restarts, except one named by a snapshot install in the WAL. After
+//! a power failure, files that were never fsynced may be incomplete, and discovering that at the end of a stream would
+//! cost more than starting over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,76 +38,82 @@ use crate::{
     },
 };
 
-/// A file is synced after so many pieces, 2 MiB. A sync of the log may have to wait for all that the device is given at once.
+/// Number of received chunks (2 MiB) between fsyncs. A WAL fsync may have to wait for all the data that is flushed to
+/// the device in one go.
 const UNSYNCED_PIECES_MAX: u32 = 8;
 
-/// A staging directory that was made by this process.
+/// The state of a staging directory that this process created to receive a checkpoint.
 #[derive(Debug)]
 pub(super) struct Staging {
     pub(super) manifest: Manifest,
-    /// The number of bytes received of each file in the manifest, without gaps from its start.
+    /// For each file in the manifest, the number of contiguous bytes received from its start.
     pub(super) received: Vec<u64>,
-    /// So many of the first files are links to those of an earlier round.
+    /// Number of leading files that were linked from the previous snapshot round without being reread.
     pub(super) kept: usize,
-    /// Pieces written since the last sync.
+    /// Number of chunks written since the last fsync.
     unsynced_pieces: u32,
-    /// Whether the directory is synced and verified.
+    /// Whether the staging directory has been fsynced and verified.
     pub(super) is_verified: bool,
 }
 
-/// Converts a disk error. If there is no room for a peer's files, only the staging directory is given up; an I/O error
-/// stops the process.
+/// Converts a disk error that occurred during staging. A full disk or a missing file only aborts the staging directory,
+/// whereas an I/O error terminates the process.
 pub(super) fn stage_failure(error: DiskError) -> TaskError {
     match error.kind {
-        // A full disk must not stop the process because of a peer's files.
+        // Running out of space for a peer's files must not terminate the process.
         DiskErrorKind::Full | DiskErrorKind::NotFound => TaskError::Files(CorruptFile(error.message)),
         DiskErrorKind::Io => TaskError::Disk(error),
     }
 }
 
-/// A file that is lost before its sync ends only the stream. Any other failure of a sync ends the process.
+/// Converts an fsync error that occurred during staging. A missing file only aborts the stream, whereas any other fsync
+/// failure terminates the process.
 pub(super) fn lost_or_fatal(error: DiskError) -> TaskError {
     if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
 }
 
-/// The staging directories that this process has made.
+/// Tracks the staging directories that this process created to receive checkpoints from peers.
 #[derive(Debug, Default)]
 pub(crate) struct Stagings {
     pub(super) directories: BTreeMap<(ReplicaId, StagingId), Staging>,
-    /// Replicas whose next snapshot is a further round.
+    /// The replicas that are still catching up after a snapshot install. Their next snapshot is a follow-up round,
+    /// which reuses local files without rereading them.
     in_rounds: BTreeSet<ReplicaId>,
 }
 
 impl Stagings {
-    /// Whether a directory is synced and verified; `None` if this process has not made it.
+    /// Returns whether a staging directory has been fsynced and verified, or `None` if this process didn't create it.
     pub(crate) fn is_verified(&self, replica: ReplicaId, staging: StagingId) -> Option<bool> {
         self.directories.get(&(replica, staging)).map(|staging| staging.is_verified)
     }
 
-    /// Whether this name in a replica's directory is that of one of them.
+    /// Returns whether `name`, an entry in the replica's directory, is a staging directory that this process is
+    /// tracking.
     pub(crate) fn has_name(&self, replica: ReplicaId, name: &str) -> bool {
         self.directories.keys().any(|(of, id)| *of == replica && staging_name(*id) == name)
     }
 
-    /// Forgets a directory that a load has renamed to a set. Returns whether this process has verified it.
+    /// Stops tracking a staging directory that a load renamed to a file set. Returns whether this process verified the
+    /// directory.
     pub(crate) fn installed(&mut self, replica: ReplicaId, staging: StagingId) -> bool {
         let is_verified = self.directories.remove(&(replica, staging)).is_some_and(|staging| staging.is_verified);
         self.in_rounds.extend(is_verified.then_some(replica));
         is_verified
     }
 
-    /// The replica has caught up, or its files are in doubt: its next snapshot reads all that it keeps.
+    /// Ends a replica's follow-up snapshot rounds, because it caught up or its files are suspect. Its next snapshot
+    /// rereads every local file that it reuses.
     pub(crate) fn end_rounds(&mut self, replica: ReplicaId) {
         self.in_rounds.remove(&replica);
     }
 
-    /// Forgets those of a replica whose whole directory is removed.
+    /// Stops tracking all staging directories of a replica whose entire directory is being removed.
     pub(crate) fn drop_replica(&mut self, replica: ReplicaId) {
         self.directories.retain(|(of, _), _| *of != replica);
         self.end_rounds(replica);
     }
 
-    /// Removes a staging directory.
+    /// Removes a staging directory from disk, and stops tracking it.
     pub(crate) fn discard(
         &mut self,
         files: &mut dyn FileDisk,
@@ -116,7 +124,8 @@ impl Stagings {
         files.remove(&staging_directory(replica, staging))
     }
 
-    /// Writes a piece if it continues its file. In any case the event has the offset of the next piece.
+    /// Writes a received chunk if it starts exactly where the file currently ends, and ignores it otherwise. Either
+    /// way, the returned event has the offset of the next expected chunk.
     pub(crate) fn write_piece(
         &mut self,
         files: &mut dyn FileDisk,
@@ -130,7 +139,8 @@ impl Stagings {
         let description = staging.manifest.files.get(file as usize).ok_or_else(unknown)?;
         let received = staging.received.get_mut(file as usize).ok_or_else(unknown)?;
 
-        // A piece may come twice, or after one that was lost. It is then dropped, and the event says where to go on.
+        // A chunk may be a duplicate, or follow a lost one. It is then dropped, and the event tells the sender where to
+        // resume.
         point!(PieceElsewhere if offset != *received);
         if offset == *received {
             let end = offset + bytes.len() as u64;
@@ -154,7 +164,8 @@ impl Stagings {
     }
 }
 
-/// The task that prepares a staging directory.
+/// A task that prepares a staging directory for a peer's checkpoint, reusing any files that are already present
+/// locally.
 pub(crate) struct StageTask {
     replica: ReplicaId,
     manifest: Manifest,
@@ -166,14 +177,14 @@ pub(crate) struct StageTask {
     has_begun: bool,
 }
 
-/// A file of the replica whose hash is being checked.
+/// The progress of reusing a local file in a staging directory. The file's hash is checked as it is read.
 struct LocalCopy {
-    /// `None` for a link, which needs no copy.
+    /// The path of the file to copy, or `None` if it was hard-linked and only needs to be checked.
     from: Option<String>,
     to: String,
     offset: u64,
     hasher: XxHash3_128,
-    /// The hash at the end of the copied file. It can be damaged too.
+    /// The hash stored at the end of the file, which can itself be corrupt.
     tail: Vec<u8>,
 }
 
@@ -196,7 +207,7 @@ impl StageTask {
         step: &mut StepReport,
     ) -> Result<Progress, TaskError> {
         if !self.has_begun {
-            // The manifest comes from a peer and its names become paths, so it is checked before anything is created.
+            // The manifest comes from a peer and its file names become paths, so validate it before creating anything.
             check_manifest(&self.manifest)?;
             self.begin(files, stagings)?;
             self.has_begun = true;
@@ -211,13 +222,14 @@ impl StageTask {
             return Ok(Progress::Done);
         };
 
-        // Links go unread only in a further round, and only in an unbroken run from the base on, because the
-        // verification takes that run for the replica's own state.
+        // Skip reading linked files only in a follow-up round, and only for an unbroken run starting at the base,
+        // because verification treats that run as the replica's own state.
         let is_further_round = stagings.in_rounds.contains(&self.replica)
             && self.kept == self.next
             && known.is_some_and(|known| known.is_loaded);
 
-        // Outside such a round, a file that an earlier stream has begun is continued, even if the replica has it too.
+        // Outside a follow-up round, resume a file that an earlier stream started, even if the replica has that file
+        // too.
         let known = known.filter(|_| is_further_round || self.received[self.next] == 0);
         let Some(known) = known.filter(|known| known.files.iter().any(|have| have.description == *file)) else {
             self.next += 1;
@@ -226,7 +238,7 @@ impl StageTask {
 
         let from = format!("{}/{}", known.directory(self.replica), file.name);
         let to = format!("{}/{}", staging_directory(self.replica, self.staging), file.name);
-        // An earlier stream may have left a peer's bytes under this name.
+        // An earlier stream may have left a peer's data under this name.
         files.remove(&to)?;
         self.received[self.next] = 0;
         let is_linked = files.link(&from, &to)?;
@@ -235,20 +247,20 @@ impl StageTask {
             self.kept += 1;
             self.next += 1;
         } else {
-            // The replica's own file may have rotted, so it counts as received only once its hash is checked.
+            // The replica's own file may be corrupt, so it counts as received only once its hash has been checked.
             let from = (!is_linked).then_some(from);
             self.copy = Some(LocalCopy { from, to, offset: 0, hasher: XxHash3_128::new(), tail: Vec::new() });
         }
         Ok(Progress::More)
     }
 
-    /// Makes the directory, with the files that an earlier stream of the same checkpoint has left. It is registered at
-    /// once, so that a load, which removes unused directories, leaves it alone.
+    /// Creates the staging directory, keeping any files from an earlier stream of the same checkpoint. Registers the
+    /// directory immediately, so that a concurrent load doesn't remove it as unused.
     fn begin(&mut self, files: &mut dyn FileDisk, stagings: &mut Stagings) -> Result<(), TaskError> {
         let directory = staging_directory(self.replica, self.staging);
 
-        // Only this process knows how much of each file has arrived. Without that record the directory's content is
-        // unknown, and it starts empty.
+        // The progress of each file is tracked only in memory. Without that record the directory's contents are
+        // unknown, so start with an empty directory.
         let earlier = stagings.directories.remove(&self.id()).filter(|earlier| earlier.manifest == self.manifest);
         match earlier {
             Some(earlier) => self.received = earlier.received,
@@ -256,7 +268,7 @@ impl StageTask {
         }
         files.create_directory(&directory).map_err(stage_failure)?;
 
-        // Verified directories stay, since an install in the log may name them.
+        // Keep verified directories, since a snapshot install in the WAL may refer to them.
         let others =
             stagings.directories.iter().filter(|((replica, _), other)| *replica == self.replica && !other.is_verified);
         for id in others.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -281,7 +293,8 @@ impl StageTask {
             .insert(self.id(), Staging { manifest, received, kept, unsynced_pieces: 0, is_verified: false });
     }
 
-    /// Takes over the shared files of another checkpoint that was being collected, and removes its directory.
+    /// Moves reusable files from the staging directory of another, partially received checkpoint into this one, and
+    /// then removes that directory.
     fn take_over(
         &mut self,
         files: &mut dyn FileDisk,
@@ -299,15 +312,16 @@ impl StageTask {
                 point!(StagedFileTakenOver);
                 match files.rename(&format!("{from}/{}", file.name), &format!("{to}/{}", file.name)) {
                     Ok(()) => *received = *had,
-                    // The file is fetched again. A failure would keep the old directory, and so recur with each stream.
+                    // Fetch the file again instead. Returning an error would leave the old directory in place, so every
+                    // later stream would fail too.
                     Err(error) if error.kind == DiskErrorKind::NotFound => {}
                     Err(error) => return Err(stage_failure(error)),
                 }
             }
         }
 
-        // A rename between directories is durable once both are synced. The old directory must be synced before it is
-        // removed, unless it is lost as a whole.
+        // A rename across directories is durable once both are fsynced. Fsync the old directory before removing it,
+        // unless the whole directory is already gone.
         match files.sync_directory(&from) {
             Err(error) if error.kind == DiskErrorKind::NotFound => {}
             synced => synced?,
@@ -319,8 +333,7 @@ impl StageTask {
     fn continue_copy(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<(), TaskError> {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
 
-        // A read error counts as the end of the file. The check below then fails, and the file is fetched from the
-        // peer.
+        // Treat a read error as end of file. The check below then fails, and the file is fetched from the peer.
         let bytes =
             files.read(copy.from.as_ref().unwrap_or(&copy.to), copy.offset, SLICE_BYTES_MAX).unwrap_or_default();
 
@@ -362,7 +375,7 @@ impl StageTask {
     }
 }
 
-/// Checks that the manifest lists a base, then deltas with rising indexes, up to the index of the checkpoint.
+/// Checks that the manifest lists a base followed by deltas with increasing indexes, ending at the checkpoint's index.
 fn check_manifest(manifest: &Manifest) -> Result<(), CorruptFile> {
     let bad = |what: &str| Err(CorruptFile(format!("the list of files {what}")));
     if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {

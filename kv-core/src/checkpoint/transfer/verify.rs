@@ -1,9 +1,11 @@
-//! Verifies a staging directory: syncs it, reads it back, and compares the sum of its records with the digest. The same
-//! pass makes the files' indexes and stores them, so that the load after the install need not read the files again.
+//! Verifies a staging directory: fsyncs its files, reads them back, and checks their records against the digest. The
+//! same pass builds and stores the files' indexes, so that the load after the snapshot install doesn't have to read the
+//! files again.
 //!
-//! In a [further round](super::staging) only the new deltas are read. The sum then follows from the replica's own, less
-//! the records that the deltas replace, as it does when a checkpoint is written. If that does not give the digest, all
-//! files are read after all: the replica's tree may have changed meanwhile.
+//! In a [follow-up round](super::staging), only the new deltas are read. As when writing a checkpoint, the digest is
+//! then computed incrementally from the replica's own, by subtracting the records that the deltas replace. If the
+//! result doesn't match, verification falls back to reading all files, since the replica's tree may have changed in the
+//! meantime.
 
 use bytes::Bytes;
 
@@ -24,20 +26,22 @@ use crate::{
     },
 };
 
-/// Number of replaced records that are read at once. Values may have 1 MiB each.
+/// Maximum number of replaced records looked up per batch. Each value can be up to 1 MiB.
 const REPLACED_RECORDS_MAX: usize = 16;
 
 pub(crate) struct StagingVerificationTask {
     replica: ReplicaId,
     staging: StagingId,
-    /// The number of files that are synced.
+    /// Number of staged files fsynced so far.
     synced: usize,
     reader: Option<MergedReader>,
-    /// Present while only new deltas are read.
+    /// The running digest sum of an incremental verification, which reads only the new deltas. `None` if all files are
+    /// read.
     increment: Option<IncrementalSum>,
 }
 
-/// The replica's own state, with the records of the new deltas that were read so far.
+/// The digest sum and size of the replica's own state, updated with the records read so far from the newly received
+/// deltas.
 struct IncrementalSum {
     sum: RecordSum,
     size: StateSize,
@@ -72,8 +76,8 @@ impl StagingVerificationTask {
         let is_end = reader.slice_with_tombstones(files, &mut slice, &mut records)?;
         slice.report(step);
 
-        // The replica's tree may have changed meanwhile. So a wrong incremental sum does not prove damage, and all
-        // files are read instead.
+        // The replica's tree may have changed in the meantime, so a wrong incremental sum doesn't imply corruption.
+        // Fall back to reading all files.
         let header = &reader.readers().last().expect("some file is read").end().footer.footer.header;
         let Manifest { index, digest, .. } = staging.manifest;
         if let Some(increment) = &mut self.increment
@@ -93,8 +97,8 @@ impl StagingVerificationTask {
             reader.verify()?;
         }
 
-        // In a further round the reader has seen only the new deltas, so the size of the whole state comes from the
-        // increment.
+        // In a follow-up round the reader saw only the new deltas, so take the size of the whole state from the
+        // incremental sum.
         let header = header.clone();
         let mut indexes = reader.take_indexes();
         if let Some((newest, increment)) = indexes.last_mut().zip(self.increment.as_ref()) {
@@ -102,8 +106,8 @@ impl StagingVerificationTask {
         }
         indexes.iter().for_each(|index| index.store(store, self.replica));
 
-        // Peers send only confirmed checkpoints. The note is written last, because after a restart it is the only proof
-        // that the directory is synced and verified.
+        // Peers send only confirmed checkpoints. Write the confirmation marker last, because after a restart it is the
+        // only evidence that the directory was fsynced and verified.
         let directory = staging_directory(self.replica, self.staging);
         record_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
         staging.is_verified = true;
@@ -111,7 +115,7 @@ impl StagingVerificationTask {
         Ok(Progress::Done)
     }
 
-    /// Syncs the next file. After the last, opens those that have to be read.
+    /// Fsyncs the next staged file. Once all are fsynced, opens the files that have to be read for verification.
     fn prepare(
         &mut self,
         files: &mut dyn FileDisk,
@@ -125,7 +129,7 @@ impl StagingVerificationTask {
             return Err(CorruptFile("files are lacking".to_owned()).into());
         }
 
-        // Each step syncs only one file, so that the other lanes get their turns.
+        // Fsync only one file per step, so that the other lanes get their turns.
         if let Some(file) = offered.get(self.synced) {
             self.synced += 1;
             return files.sync(&format!("{directory}/{}", file.name)).map_err(lost_or_fatal);
@@ -134,7 +138,8 @@ impl StagingVerificationTask {
         files.sync_directory(&directory).map_err(lost_or_fatal)?;
         check_as_offered(files, &directory, &staging.manifest)?;
 
-        // The replica's own sum can stand in for the kept files only if they are exactly the files of its loaded state.
+        // The replica's own digest can stand in for the reused files only if they are exactly the files of its loaded
+        // state.
         let (kept, new) = offered.split_at(staging.kept);
         let own = known.filter(|known| {
             !kept.is_empty()
@@ -179,7 +184,7 @@ impl IncrementalSum {
     }
 }
 
-/// Checks that the files are exactly those of the manifest, each based on the one before.
+/// Checks that the staged files are exactly those in the manifest, and that each is based on the previous one.
 fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), TaskError> {
     let chain = read_set_content(files, staging)?.chains.into_iter().next();
     let chain = chain.ok_or_else(|| CorruptFile("the files do not stand on each other".to_owned()))?;

@@ -1,8 +1,9 @@
-//! The lane of merges and proofs. One small merge and one *long* task take turns, so that deltas don't pile up behind
-//! gigabytes. A long task is a base merge, a merge of large deltas, or a proof.
+//! The worker lane for compactions and verifications. One minor compaction and one *long* task take turns, so that
+//! deltas don't pile up behind gigabytes of work. A long task is a major compaction, a compaction of large deltas, or
+//! the verification of a loaded checkpoint.
 //!
-//! This module decides when these begin, what their failures mean, and when they are abandoned. The
-//! [policy](crate::checkpoint::chain::compaction_policy) chooses their files.
+//! This module decides when these tasks start, how their failures are handled, and when they are aborted. The
+//! [policy](crate::checkpoint::chain::compaction_policy) chooses the files to compact.
 
 use std::{
     cmp::Reverse,
@@ -25,12 +26,13 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-/// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with
-/// more replicas on its node, one in as many seconds as there are replicas.
+/// Number of scrub jobs for a replica after which a compaction that ran out of disk space is retried. On a node with
+/// `n` replicas, each replica gets a scrub job every `n` seconds.
 const NO_SPACE_RETRY_SCRUBS: u32 = 16;
-/// A merge without room is tried sooner only if the disk has gained at least so many bytes.
+/// Minimum gain in free disk space that triggers an early retry of a compaction that ran out of space.
 const GAINED_BYTES_MIN: u64 = 64 * 1024;
-/// Number of scrub slices, and so of seconds, for which proofs leave the disk to loads and to the replay of the log.
+/// Number of scrub jobs (one per second) for which verifications are delayed after a load, leaving the disk to other
+/// loads and to log replay.
 const SCRUBS_BEFORE_VERIFICATION: u32 = 4;
 
 enum Task {
@@ -42,22 +44,23 @@ struct RunningTask {
     shard: ShardId,
     replica: ReplicaId,
     task: Task,
-    /// The replica's pin when the task began.
+    /// The replica's newest pinned checkpoint at the time the task started.
     pin: Option<LogIndex>,
     urgency: u32,
     initial_sizes: SpaceUsage,
 }
 
-/// The sizes that decide whether a merge fits.
+/// The state size and free disk space, which together determine whether a compaction fits on the disk.
 #[derive(Clone, Copy)]
 struct SpaceUsage {
-    /// The size of the replica's confirmed state.
+    /// The size of the replica's state at its confirmed checkpoint.
     live_bytes: u64,
-    /// The free space on the disk without the task's file; the least that a scrub has seen since.
+    /// The free disk space, not counting the task's own output file. This is the minimum observed since the task
+    /// started.
     free_bytes: u64,
 }
 
-/// One task at a time, and the replicas that may need the next.
+/// Runs one compaction or verification at a time, and queues the replicas that may need the next one.
 #[derive(Default)]
 struct Slot {
     queued: VecDeque<(ShardId, ReplicaId)>,
@@ -73,7 +76,7 @@ impl Slot {
         self.running.as_ref().filter(|running| running.replica == replica)
     }
 
-    /// Takes the queued replica with the most files, and the earliest of several.
+    /// Dequeues the replica with the most checkpoint files. Ties go to the replica that was queued first.
     fn pop_longest(&mut self, cx: &WorkerContext) -> Option<(ShardId, ReplicaId)> {
         let longest = (0..self.queued.len()).min_by_key(|at| Reverse(cx.file_count(self.queued[*at].1)))?;
         self.queued.remove(longest)
@@ -92,34 +95,35 @@ impl Slot {
 }
 
 pub(super) struct CompactionLane {
-    /// The numbers of files at which merges are due.
+    /// The file counts at which compactions are due.
     pub(super) thresholds: CompactionThresholds,
     minor: Slot,
     long: Slot,
-    /// Whether the last step was one of the long slot.
+    /// Whether the previous step worked on the long-running task rather than the minor compaction.
     was_long: bool,
-    /// Replicas that wait for their proof.
+    /// The replicas whose loaded checkpoints are waiting for verification, with their shards.
     unverified: BTreeMap<ReplicaId, ShardId>,
-    /// Whether the last long task was a proof. Proofs and base merges alternate.
+    /// Whether the previous long-running task was a verification. Verifications alternate with long-running
+    /// compactions.
     was_verification: bool,
     scrubs_before_verification: u32,
-    /// Replicas whose files could not be merged for lack of room. Nothing else may trigger the merge again, since a
-    /// full disk refuses puts.
+    /// The replicas whose compaction ran out of disk space and needs a retry. Nothing else might trigger the compaction
+    /// again, since the node rejects puts while its disk is full.
     awaiting_space: BTreeMap<ReplicaId, NoSpaceRetry>,
-    /// Whether the node refuses puts for lack of room.
+    /// Whether the node is rejecting puts because its disk is full.
     pub(super) is_disk_full: bool,
-    /// The free space on the disk, as of the last scrub.
+    /// The free disk space, as of the last scrub job.
     free_bytes: u64,
 }
 
-/// A merge that has filled the disk.
+/// The conditions for retrying a compaction that ran out of disk space. Any one of them is sufficient.
 struct NoSpaceRetry {
     shard: ShardId,
-    /// It is tried again after so many scrub slices.
+    /// Number of scrub jobs remaining until the compaction is retried unconditionally.
     scrubs_left: u32,
-    /// Or as soon as deletes have brought the confirmed state below this size, since it may then fit.
+    /// The compaction is retried early if deletes shrink the confirmed state below this size, since it may then fit.
     retry_below_bytes: u64,
-    /// Or as soon as the disk has more free space than this.
+    /// The compaction is retried early if the free disk space rises above this amount.
     retry_above_free_bytes: u64,
 }
 
@@ -128,11 +132,12 @@ impl NoSpaceRetry {
         let written_bytes =
             if let Task::Compaction(compaction) = &failed.task { compaction.written_bytes() } else { 0 };
 
-        // Either figure can understate the room that the disk will report once the unfinished file is gone: a quota
-        // ends a merge early, and the last scrub may have seen the file of another merge.
+        // Use the larger figure, since either can understate the free space that the disk will report once the
+        // unfinished file is removed: a quota can stop a compaction early, and the last scrub job may have counted
+        // another compaction's output.
         let headroom_bytes = failed.initial_sizes.free_bytes.max(written_bytes);
 
-        // Each attempt fills the disk, so a retry needs a tenth more room, or a tenth less data.
+        // Each attempt fills the disk, so an early retry requires 10% more free space or 10% less data.
         Self {
             shard: failed.shard,
             scrubs_left: NO_SPACE_RETRY_SCRUBS,
@@ -141,7 +146,7 @@ impl NoSpaceRetry {
         }
     }
 
-    /// Whether another attempt has a better chance than the one that failed.
+    /// Returns whether a retry has a better chance of fitting on the disk than the attempt that failed.
     fn may_fit(&self, known: &ReplicaFiles, free_bytes: u64) -> bool {
         let has_shrunk = known.confirmed_size().live_bytes < self.retry_below_bytes;
         has_shrunk || free_bytes > self.retry_above_free_bytes
@@ -168,7 +173,8 @@ impl CompactionLane {
         self.minor.has_work() || self.long.has_work() || self.next_verification().is_some()
     }
 
-    /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
+    /// Returns whether the lane's work may be throttled: it is either idle, or only compacting away the dropped half of
+    /// a split shard.
     pub(super) fn can_wait(&self) -> bool {
         let is_deferrable =
             |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
@@ -178,11 +184,12 @@ impl CompactionLane {
             && self.long.running.as_ref().is_none_or(is_deferrable)
     }
 
-    /// Notes the free space on the disk, which each scrub tells.
+    /// Records the free disk space, as reported with each scrub job.
     pub(super) fn record_free_bytes(&mut self, free_bytes: u64) {
         self.free_bytes = free_bytes;
 
-        // Another program may fill the disk during a merge. When it gives that room back, the merge is worth a retry.
+        // Another program may fill the disk during a compaction. Track the minimum, so that the compaction is retried
+        // when that space is released.
         for running in [&mut self.minor.running, &mut self.long.running].into_iter().flatten() {
             if let Task::Compaction(compaction) = &running.task {
                 let headroom_bytes = free_bytes.saturating_add(compaction.written_bytes());
@@ -191,8 +198,9 @@ impl CompactionLane {
         }
     }
 
-    /// The turns that a checkpoint leaves to this lane for each of its own, so that neither the disk nor a chain fills.
-    /// Only the chains of `growing` replicas can fill, and turns help only those that wait for this lane.
+    /// Returns the number of turns that a checkpoint write yields to this lane per turn of its own, so that neither the
+    /// disk nor a file chain fills up. Only the chains of `growing` replicas can fill up, and extra turns help only
+    /// replicas that have work in this lane.
     pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
         let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {
@@ -204,11 +212,11 @@ impl CompactionLane {
         urgency
     }
 
-    /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
-    /// that the running one has written are part of that room.
+    /// Returns the free disk space that a major compaction of the largest replica may need. Long-running compactions
+    /// run one at a time, so the bytes that the current one has written count towards that headroom.
     pub(super) fn headroom_bytes(&self, cx: &WorkerContext) -> u64 {
-        // The new base is at most about as large as its sources. With compression turned off, compressed sources grow
-        // back to their logical size.
+        // The new base is at most about as large as its inputs. If compression is disabled, compressed inputs grow back
+        // to their logical size.
         let compacted_bytes =
             |file: &ChainFile| if cx.compressed_block_bytes > 0 { file.description.bytes } else { file.logical_bytes };
         let largest: Option<u64> =
@@ -221,25 +229,27 @@ impl CompactionLane {
         largest.unwrap_or(0).saturating_sub(written_bytes)
     }
 
-    /// The number of replicas whose proof waits or runs.
+    /// Returns the number of replicas whose checkpoint verification is pending or in progress.
     pub(super) fn unverified_count(&self) -> usize {
         self.unverified.len()
             + usize::from(matches!(self.long.running, Some(RunningTask { task: Task::Verification(_), .. })))
     }
 
-    /// Whether a task on a replica's files is running, or a merge is queued.
+    /// Returns whether a compaction or verification is running on the replica's files, or a compaction is queued for
+    /// them.
     pub(super) fn is_compacting(&self, replica: ReplicaId) -> bool {
         self.minor.has(replica) || self.long.has(replica)
     }
 
-    /// Runs a step of a task, or begins the next one. Returns whether there was work.
+    /// Runs one step of a compaction or verification, or starts the next one. Returns whether there was any work.
     pub(super) fn step(
         &mut self,
         cx: &mut WorkerContext,
         splits: &SplitLane,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
-        // A small merge of the same replica chose its sources before the long task pinned them, so it has to give way.
+        // A running minor compaction of the same replica chose its inputs before the long task pinned them, so it must
+        // be aborted.
         if self.long.running.is_none() && self.begin_long(cx, splits) {
             if let Some(long) = &self.long.running {
                 self.minor.abandon(cx.files.as_mut(), long.replica)?;
@@ -247,8 +257,8 @@ impl CompactionLane {
             return Ok(true);
         }
 
-        // The queue holds only replicas. The files are chosen here, because checkpoints, pins and other merges may have
-        // changed them meanwhile. By now a long merge may be due instead, or none.
+        // The queue holds only replicas. Choose the files now, because checkpoints, pins and other compactions may have
+        // changed them in the meantime. By now a long compaction may be due instead, or none at all.
         if self.minor.running.is_none()
             && let Some((shard, replica)) = self.minor.pop_longest(cx)
         {
@@ -262,14 +272,14 @@ impl CompactionLane {
             return Ok(true);
         }
 
-        // The slots take turns, so that small merges keep up with checkpoints while a long task runs.
+        // Alternate between the two slots, so that minor compactions keep up with checkpoints while a long task runs.
         self.was_long = self.long.running.is_some() && (self.minor.running.is_none() || !self.was_long);
         let slot = if self.was_long { &mut self.long } else { &mut self.minor };
         let Some(running) = &mut slot.running else { return Ok(false) };
         let RunningTask { shard, replica, .. } = *running;
 
-        // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
-        // sources.
+        // Confirmations and pins arrive between steps, so check before each step that the compaction may still replace
+        // its inputs.
         let must_be_abandoned = running.must_be_abandoned(cx, splits);
         point!(CompactionPreempted if must_be_abandoned);
         let result = match &mut running.task {
@@ -287,12 +297,12 @@ impl CompactionLane {
                     self.awaiting_space.remove(&replica);
                 }
 
-                // One merge can make the next one due, and an idle shard has no checkpoint that would queue it.
+                // One compaction can make the next one due, and an idle shard writes no checkpoint that would queue it.
                 slot.running = None;
                 self.queue_if_due(cx, splits, shard, replica);
             }
-            // Without room the files stay as they are. A small merge is tried again after the next checkpoint. A base merge
-            // waits for a while, since each attempt fills the disk.
+            // If the disk is full, leave the files as they are. A minor compaction is retried after the next
+            // checkpoint. A major compaction backs off, since each attempt fills the disk.
             Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(CompactionHadNoSpace);
                 let no_space = NoSpaceRetry::of(running);
@@ -300,8 +310,8 @@ impl CompactionLane {
                 self.awaiting_space.insert(replica, no_space);
             }
             Err(failure) => {
-                // Any other failure of the disk stops the process. Damage concerns only this replica: it has to be
-                // loaded again, so its task in the other slot ends too.
+                // Any other disk error terminates the process. Corruption affects only this replica, which has to be
+                // reloaded, so abort its task in the other slot too.
                 let reason = failure.reason()?;
                 point!(CompactionFoundCorruption if matches!(running.task, Task::Compaction(_)));
                 point!(VerificationFoundCorruption if matches!(running.task, Task::Verification(_)));
@@ -323,17 +333,18 @@ impl CompactionLane {
         self.unverified.keys().next().copied().filter(|_| self.scrubs_before_verification == 0)
     }
 
-    /// Takes the next replica that waits for a long task, and begins that if it is still due. False if none waits.
+    /// Dequeues the next replica that is waiting for a long-running task, and starts the task if it is still due.
+    /// Returns `false` if no replica is waiting.
     fn begin_long(&mut self, cx: &WorkerContext, splits: &SplitLane) -> bool {
-        // The copy of a split waits for the proof of its parent, so that proof goes first. Other proofs alternate with
-        // long merges, so that neither kind starves.
+        // A split's copy is blocked on the verification of its parent, so that verification goes first. Other
+        // verifications alternate with long compactions, so that neither kind starves.
         let awaited = splits.parents().find(|parent| self.unverified.contains_key(parent));
         let verification = awaited
             .or_else(|| self.next_verification().filter(|_| !self.was_verification || self.long.queued.is_empty()));
         self.was_verification = verification.is_some();
 
         if let Some((replica, shard)) = verification.and_then(|replica| self.unverified.remove_entry(&replica)) {
-            // A base merge may have proven it meanwhile.
+            // A major compaction may have verified the replica's files in the meantime.
             let task = cx
                 .is_unverified(replica)
                 .then(|| Task::Verification(Box::new(LoadVerificationTask::new(replica, &cx.replicas[&replica]))));
@@ -354,7 +365,8 @@ impl CompactionLane {
         true
     }
 
-    /// The newest checkpoint of a replica whose files a receiver, a split or the long task needs.
+    /// Returns the replica's newest checkpoint whose files are needed by a snapshot receiver, a split or the
+    /// long-running task.
     fn pin(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
         let long = self.long.running_for(replica).map(|long| match &long.task {
             Task::Compaction(task) => task.sources().1,
@@ -376,14 +388,14 @@ impl CompactionLane {
         let deferral = cx.compaction_deferral(known, self.free_bytes);
         let due = self.thresholds.due(replica, known, pin, disk, cx.compression_state(self.free_bytes), deferral);
 
-        // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
-        // them takes precedence over a base merge, which would break the pin to shorten the chain.
+        // A split's pin advances with each checkpoint, so the deltas that were already copied would pile up. Compacting
+        // them takes precedence over a major compaction, which would override the pin to shorten the chain.
         let passed = splits.copied_up_to(cx, replica).filter(|_| self.long.running_for(replica).is_none());
         let minor = passed.filter(|_| due.minor.is_none()).and_then(|passed| self.thresholds.due_up_to(known, passed));
         if minor.is_some() { DueCompactions { minor, ..DueCompactions::default() } } else { due }
     }
 
-    /// Queues the merges of a replica's files that are due.
+    /// Queues a replica for a minor or long-running compaction, if either is due.
     pub(super) fn queue_if_due(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         let due = self.due(cx, splits, replica);
         for (slot, places) in [(&mut self.long, due.long), (&mut self.minor, due.minor)] {
@@ -393,18 +405,18 @@ impl CompactionLane {
         }
     }
 
-    /// Queues the proof of a replica that was just loaded from stored indexes.
+    /// Queues the verification of a replica that was just loaded from stored indexes.
     pub(super) fn queue_verification(&mut self, shard: ShardId, replica: ReplicaId) {
         self.unverified.insert(replica, shard);
         self.scrubs_before_verification = SCRUBS_BEFORE_VERIFICATION;
     }
 
-    /// Called whenever the scrub comes to a replica, as a measure of time. Queues the merges that no checkpoint will
-    /// trigger: those that a pin, a restart, a full disk or sustained writes have held up.
+    /// Advances the lane's timers, and queues compactions that no checkpoint will trigger: those that were delayed by a
+    /// pin, a restart, a full disk or sustained writes. Called for every scrub job, which serves as the worker's clock.
     pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         self.scrubs_before_verification = self.scrubs_before_verification.saturating_sub(1);
 
-        // When the wait is over, the merge is tried again even without any sign of more room.
+        // Once the backoff expires, retry the compaction even if there is no sign of more free space.
         match self.awaiting_space.remove(&replica) {
             Some(no_space @ NoSpaceRetry { scrubs_left: 2.., .. }) => {
                 self.awaiting_space.insert(replica, NoSpaceRetry { scrubs_left: no_space.scrubs_left - 1, ..no_space });
@@ -412,8 +424,9 @@ impl CompactionLane {
             _ => self.queue_if_due(cx, splits, shard, replica),
         }
 
-        // The scrub may not come to these replicas for minutes, while the node refuses puts. A checkpoint of deletes
-        // doesn't always queue the merge either: it may have been confirmed while the failing attempt still ran.
+        // The scrub may not reach these replicas for minutes, during which the node rejects puts. A checkpoint of
+        // deletes doesn't always queue the compaction either, because it may have been confirmed while the failing
+        // attempt was still running.
         let hopeful = self.awaiting_space.iter().filter(|(replica, no_space)| {
             cx.replicas.get(replica).is_some_and(|known| no_space.may_fit(known, self.free_bytes))
         });
@@ -423,7 +436,7 @@ impl CompactionLane {
         }
     }
 
-    /// Abandons all work on a replica's files, whether it is running or queued.
+    /// Aborts all running and queued compactions and verifications of a replica's files.
     pub(super) fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         self.unverified.remove(&replica);
         self.awaiting_space.remove(&replica);
@@ -437,16 +450,17 @@ impl CompactionLane {
 }
 
 impl RunningTask {
-    /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
+    /// Returns whether a compaction must be aborted because a checkpoint among its inputs was confirmed or pinned after
+    /// it started.
     fn must_be_abandoned(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         let Task::Compaction(task) = &self.task else { return false };
 
-        // A split's pin does not protect deltas that the child has copied already.
+        // A split's pin doesn't protect deltas that the child has already copied.
         let is_passed = !task.is_major() && splits.copied_up_to(cx, self.replica) >= Some(task.sources().1);
         let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
 
-        // A base merge that began in spite of a pin is too urgent to give way. It harms no receiver: the new base takes
-        // the name of no source, and offered files stay until their streams end.
+        // A major compaction that started despite a pin is too urgent to abort. It doesn't harm receivers: the new base
+        // doesn't reuse the name of any input, and offered files are retained until their streams finish.
         let is_forced = task.is_major() && self.pin.is_some();
         (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
     }

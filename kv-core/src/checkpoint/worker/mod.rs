@@ -1,11 +1,12 @@
-//! The work of the checkpoint thread, in bounded steps.
+//! The checkpoint thread's worker, which runs jobs in bounded steps.
 //!
-//! Five lanes take turns: pieces for peers; files from peers; loading and writing states; merges and proofs; splits.
-//! Within a lane the jobs of one replica run in the given order. A long merge delays neither a checkpoint nor a stream.
-//! A slice of the scrub runs when there is nothing else to
-//! do, or after [`SCRUB_WAITS_STEPS_MAX`] other steps. A step handles some hundred records, or syncs one file, so that
-//! a simulated crash can happen between any two steps. Only a scan over a tree of files passes any number of deleted
-//! keys.
+//! Five lanes (work queues) are served round-robin: reading chunks for peers, staging files from peers, loading and
+//! writing checkpoints, compactions and verifications, and splits. Within a lane, the jobs of a replica run in
+//! submission order. A long compaction thus delays neither checkpoints nor streams. A scrub step runs when there is
+//! nothing else to do, or after waiting for [`SCRUB_WAITS_STEPS_MAX`] other steps.
+//!
+//! A step processes a few hundred records or fsyncs one file, and the simulator can inject a crash between any two
+//! steps. The only unbounded work is a scan over a tree, which may skip any number of deleted keys.
 
 mod compactions;
 mod split_children;
@@ -39,7 +40,7 @@ use crate::{
     },
 };
 
-/// Runs the jobs of a node's replicas on its disks.
+/// Runs the checkpoint jobs of all of a node's replicas, in bounded steps.
 pub struct Worker {
     cx: WorkerContext,
     offer_jobs: VecDeque<CheckpointJob>,
@@ -47,26 +48,26 @@ pub struct Worker {
     states: StateLane,
     compactions: CompactionLane,
     splits: SplitLane,
-    /// The lane that has the next turn.
+    /// The index of the lane that runs next in the round-robin.
     turn: usize,
-    /// The replica that the scrub reads next, with the number of slices that are due.
+    /// The pending scrub job: the replica to read, and the number of slices still to read.
     scrub: Option<(ShardId, ReplicaId, u64)>,
-    /// Number of steps for which it has waited.
+    /// Number of steps that the pending scrub job has been waiting for.
     scrub_waited: u32,
-    /// The last [`CheckpointEvent::CompactionHeadroom`].
+    /// The headroom reported in the most recent [`CheckpointEvent::CompactionHeadroom`].
     compaction_headroom_bytes: Option<u64>,
-    /// Whether the first step was taken.
+    /// Whether the worker has run its first step, which includes the startup cleanup.
     has_begun: bool,
-    /// Whether the disk has failed. Then no more work is done.
+    /// Whether the worker has stopped permanently after a disk failure.
     is_stopped: bool,
 }
 
 const LANES: usize = 5;
-/// Number of steps of other work after which a slice of the scrub runs.
+/// Maximum number of steps that a pending scrub waits for other work before it runs.
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
 impl Worker {
-    /// A worker that knows no replica yet. Each must be loaded before any other job.
+    /// Creates a worker with no replicas loaded. The first job for each replica must be a load.
     pub fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
             cx: WorkerContext::new(files, store),
@@ -84,59 +85,59 @@ impl Worker {
         }
     }
 
-    /// Sets the size of the pieces in which files are read for peers. Only simulations set it, since their files would
-    /// fit into one piece of [`CHUNK_BYTES_MAX`].
+    /// Sets the size of the chunks in which files are read for peers. Used only by simulations, whose files would
+    /// otherwise fit into a single chunk of [`CHUNK_BYTES_MAX`].
     #[must_use]
     pub fn with_chunks_of(mut self, bytes_max: usize) -> Self {
         self.cx.offers.chunk_bytes_max = bytes_max.clamp(1, CHUNK_BYTES_MAX);
         self
     }
 
-    /// Sets the most records of one step. Only simulations set it, since they have few records; the default is
-    /// [`SLICE_RECORDS_MAX`].
+    /// Sets the maximum number of records processed per step. The default is [`SLICE_RECORDS_MAX`]. Used only by
+    /// simulations, which have few records.
     #[must_use]
     pub fn with_slices_of(mut self, records_max: usize) -> Self {
         self.cx.slice_records_max = records_max.clamp(1, SLICE_RECORDS_MAX);
         self
     }
 
-    /// Sets the number of deltas at which they are merged. Only simulations set it, since they are too short to make
-    /// [`COMPACTION_TRIGGER_FILES`](super::COMPACTION_TRIGGER_FILES).
+    /// Sets the number of deltas that triggers a compaction. Used only by simulations, which are too short to produce
+    /// [`COMPACTION_TRIGGER_FILES`](super::COMPACTION_TRIGGER_FILES) deltas.
     #[must_use]
     pub fn with_compaction_trigger(mut self, deltas: usize) -> Self {
         self.compactions.thresholds = CompactionThresholds::of(deltas);
         self
     }
 
-    /// Sets the most bytes of records in a compressed block; with 0 new files are not compressed. The default is
-    /// [`COMPRESSED_BLOCK_BYTES`], and only simulations set another size.
+    /// Sets the maximum uncompressed size of a compressed block. 0 disables compression of new files. The default is
+    /// [`COMPRESSED_BLOCK_BYTES`], and only simulations use other nonzero sizes.
     #[must_use]
     pub fn with_compression(mut self, block_bytes: usize) -> Self {
         self.cx.compressed_block_bytes = block_bytes.min(COMPRESSED_BLOCK_BYTES);
         self
     }
 
-    /// Sets the memory for indexes and caches. While the data are smaller than that, the worker spends some memory and
-    /// disk space to read and write long values less often. The default is none.
+    /// Sets the memory budget for key indexes and caches. While the data is smaller than the budget, the worker trades
+    /// some memory and disk space for fewer reads and rewrites of large values. The default is 0.
     #[must_use]
     pub fn with_memory(mut self, bytes: u64) -> Self {
         self.cx.memory_bytes = bytes;
         self
     }
 
-    /// Lets every value count as long. Only simulations call it, since they have short values.
+    /// Makes the worker treat every value as large. Used only by simulations, whose values are small.
     #[must_use]
     pub fn with_all_values_large(mut self) -> Self {
         self.cx.large_value_factor = 0;
         self
     }
 
-    /// Takes a job; [`Worker::step`] works on it.
+    /// Submits a job, to be executed by later calls to [`Worker::step`].
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {
             CheckpointJob::Scrub { shard, replica, is_disk_full, free_bytes } => {
-                // The merges get these figures from every scrub job, even one whose slices are dropped below because an
-                // earlier scrub still waits.
+                // Pass these figures to the compaction lane for every scrub job, even one that is dropped below because
+                // an earlier scrub is still pending.
                 self.compactions.is_disk_full = *is_disk_full;
                 self.compactions.record_free_bytes(*free_bytes);
 
@@ -147,8 +148,8 @@ impl Worker {
                 return;
             }
             &CheckpointJob::Pin { replica, index } => {
-                // A replica that ends its pin has caught up with its last snapshot, so a later snapshot is not a
-                // further round.
+                // A replica that releases its pin has caught up with its last snapshot, so a later snapshot is not a
+                // follow-up round.
                 if index.is_none() {
                     self.cx.stagings.end_rounds(replica);
                 }
@@ -160,7 +161,7 @@ impl Worker {
             &CheckpointJob::SumSlices { shard, replica, enough_bytes } => {
                 return self.splits.queue_slice_sums(shard, replica, enough_bytes);
             }
-            // The memtable is dropped here, with the job, because that takes a while.
+            // The memtable is dropped here along with the job. That is slow, which is why it is done on this thread.
             CheckpointJob::Free { .. } => return,
 
             CheckpointJob::Load { .. }
@@ -184,7 +185,7 @@ impl Worker {
         queue.push_back(job);
     }
 
-    /// Does one bounded step of work, if there is any.
+    /// Performs one bounded step of work, if there is any, and returns the resulting events.
     pub fn step(&mut self) -> StepReport {
         let mut step = StepReport::default();
         if !std::mem::replace(&mut self.has_begun, true) {
@@ -192,14 +193,15 @@ impl Worker {
         }
 
         if !self.is_stopped {
-            // The scrub goes first if it has waited long, so that busy lanes can't starve it.
+            // Run the scrub first if it has waited too long, so that busy lanes can't starve it.
             let mut is_done = self.scrub_waited >= SCRUB_WAITS_STEPS_MAX && self.scrub(&mut step);
             for _ in 0..LANES {
                 if is_done {
                     break;
                 }
 
-                // The turn moves on even if the lane has more to do, so that a long task can't hold up the other lanes.
+                // Advance to the next lane even if this one has more work, so that a long task can't block the other
+                // lanes.
                 let lane = self.turn;
                 self.turn = (self.turn + 1) % LANES;
                 match self.step_lane(lane, &mut step) {
@@ -223,7 +225,7 @@ impl Worker {
         step
     }
 
-    /// Whether nothing is left to do until the next job.
+    /// Returns whether the worker has nothing to do until the next job is submitted.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let has_work = !self.offer_jobs.is_empty()
@@ -235,8 +237,8 @@ impl Worker {
         self.is_stopped || !has_work
     }
 
-    /// Takes the shell's word that a file is gone or damaged, which the scrub might find only in days. Returns an event
-    /// if a loaded replica needs the file.
+    /// Handles a report that a file was deleted or corrupted, which the scrub might take days to detect. Returns a
+    /// `FileLost` event if a loaded replica needs the file.
     pub fn file_lost(&mut self, path: &str) -> Option<CheckpointEvent> {
         let (directory, name) = path.rsplit_once('/')?;
         let (&replica, known) = self.cx.replicas.iter_mut().find(|(replica, known)| {
@@ -248,7 +250,8 @@ impl Worker {
         Some(CheckpointEvent::FileLost { replica, reason: format!("another program has destroyed {path}") })
     }
 
-    /// Whether only the long tasks of a split are left. Nobody waits for them, so the thread may pause between steps.
+    /// Returns whether the only remaining work is a split's background tasks. No client is waiting for those, so the
+    /// thread may throttle them by pausing between steps.
     #[must_use]
     pub fn can_wait(&self) -> bool {
         (self.compactions.has_work() || self.splits.has_work())
@@ -259,25 +262,25 @@ impl Worker {
             && self.splits.can_wait()
     }
 
-    /// Whether a merge is under way or waits.
+    /// Returns whether a compaction or checkpoint verification is running or queued.
     #[must_use]
     pub fn has_compactions(&self) -> bool {
         self.compactions.has_work()
     }
 
-    /// The number of replicas that serve from stored indexes, and whose files were not read yet.
+    /// Returns the number of replicas that were loaded from stored indexes and whose files have not been verified yet.
     #[must_use]
     pub fn unverified_replicas(&self) -> usize {
         self.compactions.unverified_count()
     }
 
-    /// Whether a replica is loaded, and this process has read all its files and found no damage.
+    /// Returns whether a replica is loaded, and this process has read all its files without finding corruption.
     #[must_use]
     pub fn is_verified(&self, replica: ReplicaId) -> bool {
         self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_none())
     }
 
-    /// Runs a step of a lane. Returns whether it had work.
+    /// Runs one step of the given lane. Returns whether the lane had any work.
     fn step_lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
         let Self { cx, stagings, states, compactions, splits, .. } = self;
         match lane {
@@ -289,18 +292,18 @@ impl Worker {
         }
     }
 
-    /// Runs the slice of the scrub that was asked for. Returns whether there was one.
+    /// Runs one step of the pending scrub job. Returns `false` if no scrub is pending.
     fn scrub(&mut self, step: &mut StepReport) -> bool {
         let Some((shard, replica, slices)) = self.scrub else { return false };
         self.scrub_waited = 0;
         self.scrub = (slices > 1).then(|| (shard, replica, slices - 1));
         if let Err(failure) = self.cx.scrub(replica, step) {
-            // The scrub only reads, so even a failure of the disk is damage of this replica alone.
+            // The scrub only reads, so even a disk error is treated as corruption of just this replica.
             let reason = failure.reason().unwrap_or_else(|error| error.message);
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
         }
 
-        // While replicas are being loaded, the largest may not be known yet.
+        // While replicas are still loading, the size of the largest one may be unknown.
         if !self.states.is_loading() {
             let bytes = self.compactions.headroom_bytes(&self.cx);
             if self.compaction_headroom_bytes.replace(bytes) != Some(bytes) {
@@ -327,8 +330,8 @@ impl Worker {
                 }
                 step.events.push(event);
 
-                // A receiver would refuse this file on every attempt, so the replica has to be loaded again. A replica
-                // that is not loaded has been told already.
+                // The receiver would reject this file on every attempt, so the replica has to be reloaded. A replica
+                // that isn't loaded has already been notified.
                 if let Some(CorruptOfferedFile { shard, replica, reason }) = corruption
                     && let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded)
                 {
@@ -342,7 +345,7 @@ impl Worker {
             }
             CheckpointJob::Release { stream } => cx.offers.release(cx.files.as_mut(), stream)?,
             CheckpointJob::Unpin { pins } => {
-                // An index that fails has lost these trees anyway.
+                // Ignore errors: a key index that has failed has lost these trees anyway.
                 pins.iter().for_each(|pin| _ = cx.store.remove(pin.tree()));
                 step.events.extend(pins.first().map(|pin| CheckpointEvent::Unpinned { first: pin.tree() }));
             }
@@ -351,8 +354,8 @@ impl Worker {
         Ok(true)
     }
 
-    /// Removes the stored indexes of replicas that have no files. A crash can bring back those of a copy that was
-    /// deleted, and that no tombstone names. After a failure the next start tries again.
+    /// Removes the stored key indexes of replicas that have no checkpoint files. A crash can bring back the indexes of
+    /// a deleted split copy, which no tombstone covers. Failures are ignored, since the next startup retries.
     fn remove_trees_without_files(&mut self) {
         let trees = self.cx.store.trees();
         if !trees.is_empty()
@@ -365,7 +368,7 @@ impl Worker {
         }
     }
 
-    /// Durably notes that a checkpoint is confirmed, if the replica still has it.
+    /// Durably records that a checkpoint was confirmed by a quorum, if the replica still has that checkpoint.
     fn record_confirmed(
         &mut self,
         shard: ShardId,
@@ -375,8 +378,8 @@ impl Worker {
     ) -> Result<(), DiskError> {
         let Some(known) = self.cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else { return Ok(()) };
 
-        // A load may have replaced the files since the job was given. Nor may a late job move the confirmed checkpoint
-        // back.
+        // A load may have replaced the files since the job was submitted. Also, a stale job must not move the confirmed
+        // checkpoint backwards.
         let is_here = |note| known.files.iter().any(|file| (file.index, file.digest) == note);
         if !is_here((index, digest)) || index < known.confirmed {
             return Ok(());
@@ -384,17 +387,17 @@ impl Worker {
 
         let directory = set_directory(replica, known.set);
         match record_confirmed(self.cx.files.as_mut(), &directory, (index, digest), is_here) {
-            // Without room there is no note. The replica will report it again.
+            // If the disk is full, skip the marker. The replica will report the confirmation again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,
         }
 
-        // The replica gives up log on this event, so the event comes only after the note is durable.
+        // The replica truncates its Raft log in response to this event, so emit it only after the marker is durable.
         known.confirmed = index;
         known.assert_chain();
         step.events.push(CheckpointEvent::Confirmed { shard, replica, index });
 
-        // The merge policy goes by the confirmed files, so a merge may have become due.
+        // The compaction policy is based on the confirmed files, so a compaction may have become due.
         self.compactions.queue_if_due(&self.cx, &self.splits, shard, replica);
         Ok(())
     }

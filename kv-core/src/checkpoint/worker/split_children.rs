@@ -1,4 +1,5 @@
-//! The lane of splits: makes the first checkpoints of split children, and sums or finds their records in the parent.
+//! The worker lane for shard splits. It creates the first checkpoints of split children, and sums or finds their
+//! records in the parent.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,7 @@ enum Task {
     Leftovers(LeftoverTask),
 }
 
-/// A task that reads a replica's whole checkpoint.
+/// A task that reads a replica's whole checkpoint to compute totals for a split.
 enum SumTask {
     Child(Box<ChildSumTask>),
     Slices(Box<SlicesTask>),
@@ -49,16 +50,17 @@ impl SumTask {
 pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
-    /// At most two for each replica. They give way to all other tasks, since callers may wait for a copy.
+    /// The queued sum tasks, at most two per replica. They yield to all other tasks in this lane, since clients may be
+    /// waiting for a split copy.
     sums: VecDeque<SumTask>,
 }
 
 impl SplitLane {
-    /// Runs a step of the current task, or begins the next one. Returns whether there was work.
+    /// Runs one step of the current split task, or starts the next one. Returns whether there was any work.
     pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let Some(task) = &mut self.task else {
-            // The child's first load trusts the copy and has no proof of its own, so the copy waits for the proof of
-            // the parent.
+            // The child's first load trusts the copy and skips verification, so the copy must wait until the parent is
+            // verified.
             let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unverified(parent)));
             let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(self.step_sum(cx, step)) };
 
@@ -85,7 +87,7 @@ impl SplitLane {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => {}
             Err(failure) => {
-                // No acknowledged write depends on these tasks, so even a full disk ends only the task.
+                // No acknowledged write depends on these tasks, so even a full disk fails only the task.
                 let reason = failure.reason_even_if_full()?;
                 match &self.task {
                     Some(Task::SplitCopy(task)) => {
@@ -105,12 +107,12 @@ impl SplitLane {
         Ok(true)
     }
 
-    /// Queues the sum of a child's records in a replica of its parent.
+    /// Queues a task that sums a split child's records in a replica of the parent shard.
     pub(super) fn queue_child_sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
         self.sums.push_back(SumTask::Child(Box::new(ChildSumTask::new(parent, replica, child))));
     }
 
-    /// Queues the sums of the slices of a replica's shard.
+    /// Queues a task that measures the data size in each slice of a shard's arc (hash range).
     pub(super) fn queue_slice_sums(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
         self.sums.push_back(SumTask::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
@@ -131,37 +133,39 @@ impl SplitLane {
         self.task.is_some() || !self.jobs.is_empty() || !self.sums.is_empty()
     }
 
-    /// Whether no caller waits for the lane's work.
+    /// Returns whether the lane's work may be throttled, because no client is waiting for it.
     pub(super) fn can_wait(&self) -> bool {
         let is_deferrable = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_wait());
         self.jobs.is_empty() && self.task.as_ref().is_none_or(is_deferrable)
     }
 
-    /// The checkpoint of a replica from which a split child is being copied or summed.
+    /// Returns the newest checkpoint of `replica` that a split task is currently copying or summing, if any.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let summed = self.sums.front().filter(|task| task.replica() == replica).and_then(SumTask::pin);
         let Some(Task::SplitCopy(task)) = &self.task else { return summed };
         task.pin().filter(|_| task.from() == replica).max(summed)
     }
 
-    /// The checkpoint up to which a child has copied a replica's files, if no task here and no receiver reads those.
+    /// Returns the checkpoint up to which split children have already copied a replica's files. Returns `None` if there
+    /// is no such copy, or if a split task or snapshot receiver still reads those files.
     pub(super) fn copied_up_to(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
-        // A child's first copy reads all files of the parent. Later copies read only the deltas behind its last source.
+        // A child's first copy reads all of the parent's files. Later copies read only the deltas after the last copied
+        // checkpoint.
         let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
         let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))
             || self.sums.iter().any(|task| task.replica() == replica)
             || cx.offers.pins(replica).next().is_some();
 
-        // With several children, only the files that all of them have copied count as passed.
+        // With several children, a file counts as copied only once all of them have copied it.
         cx.prepared.values().filter(|base| base.from == replica && !are_read).map(|base| base.source.0).min()
     }
 
-    /// The replicas from which children wait to be copied.
+    /// Returns the parent replicas of all queued split copies.
     pub(super) fn parents(&self) -> impl Iterator<Item = ReplicaId> {
         self.jobs.iter().filter_map(parent)
     }
 
-    /// Drops all work for a replica that is gone, or on its files.
+    /// Cancels the split copies and leftover scans that read from or write to a removed replica.
     pub(super) fn drop_replica(
         &mut self,
         cx: &mut WorkerContext,
@@ -191,7 +195,7 @@ impl SplitLane {
             dropped.push((task.shard(), task.to()));
         }
 
-        // Every copy must end in an event, even one that never began.
+        // Every copy job must complete with an event, even if it never started.
         let reason = "the replica that it comes from is gone";
         step.events.extend(dropped.into_iter().map(|(shard, replica)| CheckpointEvent::SplitCopyFailed {
             shard,

@@ -1,5 +1,5 @@
-//! The lane of files from peers: collects and verifies staging directories. A verification takes many jobs, so that the
-//! pieces of other streams are written in between.
+//! The worker lane for files received from peers. It fills and verifies staging directories. A verification is spread
+//! over many jobs, so that chunks of other streams can be written in between.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +18,7 @@ use crate::{
 pub(super) struct StagingLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<StagingTask>,
-    /// Verifications that wait for their next job.
+    /// The verifications that used up their read budget and are waiting for the next `Verify` job.
     paused: BTreeMap<ReplicaId, Box<StagingVerificationTask>>,
 }
 
@@ -41,7 +41,7 @@ impl StagingLane {
         self.task.is_some() || !self.jobs.is_empty()
     }
 
-    /// Runs a step of the current task, or the next job. Returns whether there was work.
+    /// Runs one step of the current staging task, or starts the next job. Returns whether there was any work.
     pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let ((replica, staging), result) = match &mut self.task {
             Some(StagingTask::Stage(task)) => {
@@ -62,7 +62,7 @@ impl StagingLane {
             }
         };
 
-        // A verification pauses when its job's bytes are used up, so that the pieces of other streams are written in
+        // Pause a verification once its job's read budget is used up, so that chunks of other streams can be written in
         // between.
         match self.task.take().filter(|_| matches!(result, Ok(Progress::More))) {
             Some(StagingTask::Verify { task, bytes, bytes_max }) if bytes >= bytes_max => {
@@ -75,8 +75,8 @@ impl StagingLane {
         if let Err(failure) = result {
             let reason = failure.reason_even_if_full()?;
 
-            // The damage may be in a file that was linked without being read, so the next stream must check all files
-            // that it keeps.
+            // The corruption may be in a file that was linked without being read, so the next stream must check every
+            // file that it reuses.
             cx.stagings.end_rounds(replica);
             cx.stagings.discard(cx.files.as_mut(), replica, staging)?;
             step.events.push(CheckpointEvent::StageFailed { replica, staging, reason });
@@ -119,7 +119,7 @@ impl StagingLane {
         }
     }
 
-    /// Drops all work for a replica that is gone.
+    /// Cancels all staging jobs and tasks of a removed replica.
     pub(super) fn drop_replica(&mut self, replica: ReplicaId) {
         self.jobs.retain(|job| match job {
             CheckpointJob::Stage { replica: of, .. }

@@ -1,8 +1,9 @@
-//! The lane of states: loads, writes and removes checkpoints. One load and one checkpoint take turns, since memtables
-//! and log would fill up during a long load. Jobs of one replica keep their order.
+//! The worker lane that loads, writes and removes checkpoints. One load and one checkpoint write take turns, since
+//! memtables and the WAL would otherwise fill up during a long load. Jobs for the same replica run in order.
 //!
-//! Invariant: a lack of room or of open files does not mean that a file or the key index is damaged. The worker reports
-//! `NoRoom` or `LoadDeferred`, and the replica tries again after a while. It asks a peer only for what is damaged here.
+//! Invariant: running out of disk space or file descriptors is never treated as corruption of a file or of the key
+//! index. The worker reports `NoSpace` or `LoadDeferred`, and the replica retries later. A replica fetches its state
+//! from a peer only if the local copy is corrupt.
 
 use std::collections::VecDeque;
 
@@ -22,12 +23,12 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind},
 };
 
-/// The replica whose state is being loaded.
+/// Identifies the replica whose state is being loaded.
 #[derive(Clone, Copy)]
 struct LoadInfo {
     shard: ShardId,
     replica: ReplicaId,
-    /// Whether the previous load found no useful checkpoint.
+    /// Whether the replica's previous load failed to find a usable checkpoint.
     had_failed: bool,
 }
 
@@ -36,11 +37,12 @@ pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
-    /// The turns that pass before the next step of a checkpoint.
+    /// Number of turns that the checkpoint write yields to other work before its next step.
     turns_to_yield: u32,
 }
 
-/// The lanes whose work on a replica's files has to wait or to end when this lane replaces those files.
+/// The other worker lanes, whose work on a replica's files must wait or be cancelled when the state lane replaces those
+/// files.
 pub(super) struct OtherLanes<'a> {
     pub(super) compactions: &'a mut CompactionLane,
     pub(super) splits: &'a mut SplitLane,
@@ -52,12 +54,13 @@ impl StateLane {
         self.load.is_some() || self.write.is_some() || !self.jobs.is_empty()
     }
 
-    /// Whether a load runs or waits.
+    /// Returns whether a load is running or queued.
     pub(super) fn is_loading(&self) -> bool {
         self.load.is_some() || self.jobs.iter().any(|job| matches!(job, CheckpointJob::Load { .. }))
     }
 
-    /// Runs a step of the current load or checkpoint, or begins the next one. Returns whether there was work.
+    /// Runs one step of the current load or checkpoint write, or starts the next job. Returns whether there was any
+    /// work.
     pub(super) fn step(
         &mut self,
         cx: &mut WorkerContext,
@@ -68,8 +71,8 @@ impl StateLane {
             return self.begin(job, cx, others, step).map(|()| true);
         }
 
-        // A checkpoint leaves every other turn to a load. It leaves even more turns while merges are late: the
-        // memtables then fill and slow the clients down, until the merges have caught up.
+        // A checkpoint write yields every other turn to a load, and even more turns while compactions are overdue. The
+        // memtables then fill up and throttle clients until the compactions catch up.
         let should_yield = self.turns_to_yield > 0 && (self.load.is_some() || others.compactions.has_work());
         if self.write.is_none() || should_yield {
             self.turns_to_yield = self.turns_to_yield.saturating_sub(1);
@@ -82,7 +85,7 @@ impl StateLane {
         self.step_write(cx, others, step)
     }
 
-    /// The replicas whose checkpoint is running or queued.
+    /// Returns the replicas that have a checkpoint write running or queued.
     fn checkpointing_replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let queued = self.jobs.iter().filter_map(|job| match job {
             CheckpointJob::Write { replica, .. } => Some(*replica),
@@ -105,8 +108,8 @@ impl StateLane {
                     others.compactions.queue_verification(loading.shard, loading.replica);
                 }
             }
-            // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load
-            // is repeated later.
+            // These two failures say nothing about the files, and would also affect a checkpoint fetched from a peer.
+            // So retry the load later.
             Err(TaskError::Store(error)) => step.events.push(defer_load(cx, *loading, error.to_string())),
             Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 step.events.push(defer_load(cx, *loading, error.message));
@@ -127,7 +130,7 @@ impl StateLane {
         match task.step(cx, step) {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => others.compactions.queue_if_due(cx, others.splits, task.shard(), task.replica()),
-            // No acknowledgement depends on an unfinished checkpoint.
+            // No acknowledged write depends on an unfinished checkpoint, so it is safe to abort.
             Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 task.abandon(cx.files.as_mut())?;
                 step.events.push(task.no_space_event());
@@ -153,7 +156,7 @@ impl StateLane {
     ) -> Result<(), DiskError> {
         match job {
             CheckpointJob::RemoveCheckpoints { replica } => {
-                // A merge ends first, or it would go on with files that are gone.
+                // Abort compactions first, or they would keep running on deleted files.
                 others.compactions.abandon(cx.files.as_mut(), replica)?;
                 cx.remove_checkpoints(replica)?;
             }
@@ -167,7 +170,7 @@ impl StateLane {
 
             CheckpointJob::Load { shard, replica, at_least, install, initial } => {
                 others.compactions.abandon(cx.files.as_mut(), replica)?;
-                // No merge may begin before the load's first step either.
+                // Also prevent a new compaction from starting before the load's first step.
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
                 let loading = LoadInfo { shard, replica, had_failed };
@@ -184,7 +187,8 @@ impl StateLane {
         Ok(())
     }
 
-    /// The position of the first job that can begin. A checkpoint that waits for a merge holds up no other replica.
+    /// Returns the queue position of the first job that can start. A checkpoint write that is waiting for a compaction
+    /// doesn't block other replicas.
     fn next_job(&self, cx: &WorkerContext, compactions: &CompactionLane) -> Option<usize> {
         let replica = |job: &CheckpointJob| match job {
             CheckpointJob::Load { replica, .. }
@@ -196,12 +200,12 @@ impl StateLane {
         let busy =
             [self.load.as_ref().map(|(_, loading)| loading.replica), self.write.as_ref().map(|task| task.replica())];
 
-        // The chain must stay short enough to be offered to a peer. But a checkpoint waits only for a merge that is
-        // running or queued, since nothing else would end the wait.
+        // The chain must stay short enough to be offered to a peer. But a checkpoint write waits only if a compaction
+        // is running or queued, since nothing else would unblock it.
         let awaits_compaction =
             |replica| cx.file_count(replica) >= compactions.thresholds.files_max && compactions.is_compacting(replica);
 
-        // A job may overtake those of other replicas, but never one of its own.
+        // A job may overtake jobs of other replicas, but never a job of the same replica.
         self.jobs.iter().enumerate().position(|(at, job)| {
             let has_place = match job {
                 CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_compaction(*replica),
@@ -214,7 +218,8 @@ impl StateLane {
     }
 }
 
-/// Puts off a load. Only `has_failed` is kept, because the next load needs it.
+/// Defers a load, and returns the `LoadDeferred` event. Resets the worker's view of the replica's files except for
+/// `has_failed`, which the next load needs.
 fn defer_load(cx: &mut WorkerContext, loading: LoadInfo, reason: String) -> CheckpointEvent {
     let LoadInfo { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);

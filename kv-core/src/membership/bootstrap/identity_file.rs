@@ -1,9 +1,8 @@
-//! The identity file of a data directory. It is small, and written and synced completely before anything else depends
-//! on it.
+//! The identity file of a data directory. It is small, and is fully written and fsynced before anything depends on it.
 //!
-//! The founding record and the incarnation are in one file, so that a directory can't lose the record and then pass for
-//! unfounded with the same incarnation. The file is written under another name and then renamed, so that it is either
-//! complete or missing.
+//! The bootstrap record and the incarnation share one file, so that a directory can't lose the record and then appear
+//! unbootstrapped with the same incarnation. The file is written under a temporary name and then renamed, so it is
+//! either complete or absent.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -17,40 +16,42 @@ use crate::{
     storage::disk::{DiskError, FileDisk},
 };
 
-/// The newest format of data directories that this version reads and writes. It grows when the stored data changes.
+/// The newest data directory format that this version can read and write. It is incremented when the on-disk data
+/// changes.
 pub const DATA_FORMAT: u32 = 5;
-/// The format of the identity of a node that takes part in the founding of its cluster. Those that join later have the
-/// next one, so that release 0.1.0, which could not work with them, refuses their directories and changes nothing.
+/// The identity file format of a node that takes part in bootstrapping its cluster. Nodes that join later use the next
+/// format, so that release 0.1.0, which doesn't support them, rejects their directories without modifying them.
 pub(super) const INITIAL_MEMBER_FORMAT: u32 = 1;
-/// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level
-/// rises.
+/// The identity file format of a node that joins an existing cluster. Release 0.1.1 can read it, so the node can be
+/// downgraded until the cluster level is raised.
 pub(super) const JOINER_FORMAT: u32 = 2;
-/// The format of either identity if its founding record places by zones; a byte before the content says which it is.
-/// Release 0.1.1 refuses the directory by this number, where it would take the record for damage.
+/// The identity file format for both initial and joining members if the bootstrap record uses zone-aware placement. A
+/// byte before the content distinguishes the two. Release 0.1.1 rejects the directory because of this format number,
+/// instead of reporting the record as corrupt.
 const FORMAT_BY_ZONES: u32 = 3;
-/// The path of the file in a data directory.
+/// The path of the identity file, relative to the data directory.
 pub const IDENTITY_PATH: &str = "identity";
-/// First bytes of the file.
+/// The magic number at the start of the identity file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kv-data\0");
-/// The path of a file that is not complete yet.
+/// The temporary path under which the identity file is written before it is renamed.
 const TEMP_PATH: &str = "identity.new";
 
-/// The identity of a data directory whose node takes part in the founding of its cluster.
+/// The identity file of an initial member, that is, a node that takes part in bootstrapping its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdentityFile {
-    /// The node.
+    /// The id of the node that owns the data directory.
     pub node: NodeId,
-    /// The incarnation of the directory.
+    /// The data directory's incarnation: a random id that distinguishes it from the node's earlier directories.
     pub incarnation: Incarnation,
-    /// The incarnation of the lowest member to which the node is bound: it accepts a founding record only from this
-    /// one. `None` until then.
+    /// The incarnation of the lowest-id member that this node is bound to, or `None` if it isn't bound yet. The node
+    /// accepts a bootstrap record only from that incarnation.
     pub lowest: Option<Incarnation>,
-    /// The founding record of the cluster; `None` until it is founded.
+    /// The cluster's bootstrap record, or `None` until the cluster is bootstrapped.
     pub record: Option<BootstrapRecord>,
 }
 
 impl IdentityFile {
-    /// Encodes the file's content.
+    /// Encodes the identity file's content, followed by a checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -70,10 +71,10 @@ impl IdentityFile {
         out.into()
     }
 
-    /// Reads what [`IdentityFile::encode`] wrote.
+    /// Decodes the output of [`IdentityFile::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged or of another format.
+    /// Fails if the bytes are corrupt or in an unknown format.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("an identity file")) };
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
@@ -98,12 +99,12 @@ impl IdentityFile {
 }
 
 impl IdentityFile {
-    /// Reads the file of this node's data directory; `None` if there is none. Then syncs the file and its name: after a
-    /// kill, the system may show data that is not on the disk yet, and everything that the node does from now on
-    /// depends on it.
+    /// Reads the identity file from `node`'s data directory, or returns `None` if there is none. Also fsyncs the file
+    /// and its directory: if the previous process was killed, the OS may show data that is not on disk yet, and
+    /// everything the node does from now on depends on that data.
     ///
     /// # Errors
-    /// If it can't be used.
+    /// Fails on a disk error, or if the file is corrupt, has an unsupported format or belongs to another node.
     pub fn load(disk: &mut impl FileDisk, node: NodeId) -> Result<Option<Self>, IdentityError> {
         let Some((format, content)) = read(disk)? else { return Ok(None) };
         if format != INITIAL_MEMBER_FORMAT {
@@ -117,16 +118,17 @@ impl IdentityFile {
         Ok(Some(file))
     }
 
-    /// Writes and syncs the file, replacing the previous one.
+    /// Writes and fsyncs the identity file, atomically replacing the previous one.
     ///
     /// # Errors
-    /// If it can't. Then the directory may have either of the two files, and the process must stop.
+    /// Fails on a disk error. The directory may then contain either the old or the new file, and the process must exit.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
         write(disk, INITIAL_MEMBER_FORMAT, self.record.as_ref(), &self.encode())
     }
 }
 
-/// Reads the file: the format of its content, and the content. `None` if there is no file.
+/// Reads the identity file, and returns the format of its content along with the content. Returns `None` if the file
+/// doesn't exist.
 pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, IdentityError> {
     let Some(size) = disk.size(IDENTITY_PATH)? else { return Ok(None) };
     let bytes = disk.read(IDENTITY_PATH, 0, usize::try_from(size).unwrap_or(usize::MAX).min(FILE_BYTES_MAX))?;
@@ -136,7 +138,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
         return Err(IdentityError::Damaged);
     }
 
-    // The format is checked first, because another format may have another checksum.
+    // Check the format first, because another format may use a different checksum.
     let format = reader.u32().map_err(|_| IdentityError::Damaged)?;
     if !(INITIAL_MEMBER_FORMAT..=DATA_FORMAT).contains(&format) {
         return Err(IdentityError::UnknownFormat { format });
@@ -155,14 +157,14 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
     }
 }
 
-/// Syncs the file that was read, with its name.
+/// Fsyncs the existing identity file and its directory entry.
 pub(super) fn sync_existing(disk: &mut impl FileDisk) -> Result<(), DiskError> {
     disk.sync(IDENTITY_PATH)?;
     disk.sync_directory("")
 }
 
-/// Writes and syncs the file with a content of this format, replacing the previous one. `record` is the founding record
-/// in the content.
+/// Writes and fsyncs the identity file with `content` in the given format, atomically replacing the previous file.
+/// `record` must be the bootstrap record contained in `content`, if any.
 pub(super) fn write(
     disk: &mut impl FileDisk,
     format: u32,
@@ -171,7 +173,8 @@ pub(super) fn write(
 ) -> Result<(), DiskError> {
     let mut bytes = Vec::new();
     put_u64(&mut bytes, MAGIC);
-    // Release 0.1.1 can't read such a record. A format of its own makes it say so, instead of reporting damage.
+    // Release 0.1.1 can't read a record with zone-aware placement. A separate format number makes it report an unknown
+    // format instead of corruption.
     if record.is_some_and(|record| record.placement == Placement::ByZones) {
         put_u32(&mut bytes, FORMAT_BY_ZONES);
         put_bytes(&mut bytes, &[&[format as u8], content].concat());
@@ -182,8 +185,8 @@ pub(super) fn write(
     let hash = xxh3_64(&bytes);
     put_u64(&mut bytes, hash);
 
-    // A crash may have left a longer unfinished file, whose tail would survive the write. The sync comes before the
-    // rename, so that the name never points to incomplete content.
+    // Remove the temporary file first: a crash may have left a longer one, whose tail would survive the write. Fsync
+    // before the rename, so that the final name never refers to incomplete content.
     disk.remove(TEMP_PATH)?;
     disk.write(TEMP_PATH, 0, &bytes)?;
     disk.sync(TEMP_PATH)?;
@@ -194,39 +197,40 @@ pub(super) fn write(
 /// The reason why an identity file can't be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The disk failed.
+    /// A disk operation on the identity file failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Its content is damaged.
+    /// The identity file is corrupt.
     #[error("the file `identity` is damaged")]
     Damaged,
-    /// It was written by another version.
+    /// The identity file was written in a format that this version doesn't support.
     #[error("the data format is {format}, and this version knows only formats up to {DATA_FORMAT}")]
     UnknownFormat {
-        /// Its format.
+        /// The format number found in the file.
         format: u32,
     },
-    /// It belongs to another node.
+    /// The data directory belongs to a different node.
     #[error("it is the data directory of node {owner}")]
     OtherNode {
-        /// The node that it belongs to.
+        /// The node that owns the data directory.
         owner: NodeId,
     },
 }
 
 const FORMAT: u8 = 1;
 const HASH_BYTES: usize = 8;
-/// Far more than the map of the largest cluster takes, with the longest addresses and zones.
+/// Maximum number of bytes read from the identity file. This is far more than the shard map of the largest cluster
+/// needs, even with the longest addresses and zones.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Advice for a node whose data directory is lost.
+/// Returns operator advice for a node that lost its data directory.
 #[must_use]
 pub fn lost_directory_advice(node: NodeId) -> String {
     format!("If it is lost or was refused too, replace the node. {}", replacement_advice(&node))
 }
 
-/// Advice for a node whose peers have accepted an older copy of its directory. The copy may have voted since, so they
-/// now take the newer directory for an older copy too.
+/// Returns operator advice for a node whose peers accepted an older copy of its data directory. That copy may have
+/// voted since, so the peers now treat the newer directory as outdated too.
 #[must_use]
 pub fn accepted_copy_advice(node: NodeId) -> String {
     format!(
@@ -235,7 +239,8 @@ pub fn accepted_copy_advice(node: NodeId) -> String {
     )
 }
 
-/// Advice for the replacement of a node. It covers both kinds of command line, since a peer can't know which the node has.
+/// Returns operator advice on how to replace a node. It covers both command line styles (with and without `--peers`),
+/// since a peer can't know which one the node uses.
 #[must_use]
 pub fn replacement_advice(node: &dyn std::fmt::Display) -> String {
     format!(

@@ -1,10 +1,10 @@
-//! The identity of a node that joins a cluster after its founding.
+//! The identity of a node that joins a cluster after the cluster was bootstrapped.
 //!
-//! It is in the same file as that of a founding member, in a format of its own, and is written twice. First it has only
-//! the incarnation of the data directory, synced before the node asks to join: the cluster gives the same id to the
-//! same incarnation, however often it asks. Then it also has the node's id, the founding record, and the map that
-//! admitted the node. They are written together, so that a node has either all that it needs to begin as a member, or
-//! asks again.
+//! It is stored in the same file as an initial member's identity, in a separate format, and is written twice. The first
+//! version holds only the data directory's incarnation, and is fsynced before the node asks to join: the cluster
+//! assigns the same id to the same incarnation, however often the request is retried. The second version adds the
+//! node's id, the bootstrap record, and the shard map that admitted the node. These are written together, so that a
+//! node either has everything it needs to start as a member, or asks to join again.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -22,28 +22,28 @@ use crate::{
     storage::disk::{DiskError, FileDisk},
 };
 
-/// The identity of a data directory whose node joins a cluster, or has joined it.
+/// The identity file of a node that is joining an existing cluster, or has joined one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinerFile {
-    /// The incarnation of the directory.
+    /// The data directory's incarnation: a random id that distinguishes it from every other data directory.
     pub incarnation: Incarnation,
-    /// `None` until the cluster has admitted the node.
+    /// The cluster's response to the join request, or `None` until the node is admitted.
     pub admittance: Option<Admittance>,
 }
 
-/// The answer of a cluster to a node that it has admitted.
+/// A cluster's response to a successful join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admittance {
-    /// The id that the node got.
+    /// The id that the cluster assigned to the joining node.
     pub node: NodeId,
-    /// The founding record of the cluster.
+    /// The cluster's bootstrap record.
     pub record: BootstrapRecord,
-    /// A map that has the node.
+    /// A shard map that includes the joining node.
     pub map: ShardMap,
 }
 
 impl Admittance {
-    /// Whether the map is valid and has the node with this incarnation.
+    /// Returns whether the shard map is valid and lists the admitted node with the given incarnation.
     #[must_use]
     pub fn is_for(&self, incarnation: Incarnation) -> bool {
         let is_in_map = |map: CheckedMap| map.node(self.node).is_some_and(|node| node.incarnation == incarnation);
@@ -52,13 +52,13 @@ impl Admittance {
 }
 
 impl JoinerFile {
-    /// The identity of a directory that is used for the first time. `entropy` is random.
+    /// Creates the identity of a fresh data directory, deriving its incarnation from the random bits in `entropy`.
     #[must_use]
     pub fn first(entropy: u128) -> Self {
         Self { incarnation: Incarnation(xxh3_128(&entropy.to_le_bytes())), admittance: None }
     }
 
-    /// Encodes the file's content.
+    /// Encodes the identity file's content, followed by a checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -75,10 +75,10 @@ impl JoinerFile {
         out.into()
     }
 
-    /// Reads what [`JoinerFile::encode`] wrote.
+    /// Decodes the output of [`JoinerFile::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged or of another format.
+    /// Fails if the bytes are corrupt or in an unknown format.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a joiner's identity")) };
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
@@ -106,31 +106,31 @@ impl JoinerFile {
         Ok(Self { incarnation, admittance })
     }
 
-    /// Writes and syncs the file, replacing the previous one.
+    /// Writes and fsyncs the identity file, atomically replacing the previous one.
     ///
     /// # Errors
-    /// If it can't. Then the directory may have either of the two files, and the process must stop.
+    /// Fails on a disk error. The directory may then contain either the old or the new file, and the process must exit.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
         let record = self.admittance.as_ref().map(|join_grant| &join_grant.record);
         identity_file::write(disk, JOINER_FORMAT, record, &self.encode())
     }
 }
 
-/// The identity of a data directory.
+/// The identity stored in a data directory, for either an initial member or a node that joined later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredIdentity {
-    /// Its node takes part in the founding of a cluster, or took part.
+    /// The node is taking part, or took part, in bootstrapping its cluster.
     InitialMember(IdentityFile),
-    /// Its node joins a cluster, or has joined it.
+    /// The node is joining an existing cluster, or has joined one.
     Joiner(JoinerFile),
 }
 
 impl StoredIdentity {
-    /// Reads the identity of a data directory, whichever node it belongs to; `None` if there is none. Then syncs it,
-    /// for the reason that [`IdentityFile::load`] has.
+    /// Reads a data directory's identity, regardless of which node it belongs to, or returns `None` if there is none.
+    /// Also fsyncs the file, for the same reason as [`IdentityFile::load`].
     ///
     /// # Errors
-    /// If it can't be used.
+    /// Fails on a disk error, or if the file is corrupt or has an unsupported format.
     pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
         let Some((format, content)) = identity_file::read(disk)? else { return Ok(None) };
         let identity = match format {
@@ -142,7 +142,7 @@ impl StoredIdentity {
         Ok(Some(identity))
     }
 
-    /// The node; `None` while it has no id yet.
+    /// Returns the node's id, or `None` if the node is still joining and has not been assigned one.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {

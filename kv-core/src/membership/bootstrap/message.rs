@@ -1,4 +1,4 @@
-//! The messages between members while a cluster is founded.
+//! The messages that members exchange while bootstrapping a cluster.
 
 use bytes::Bytes;
 
@@ -8,64 +8,66 @@ use crate::model::{
     types::{ClusterId, Incarnation},
 };
 
-/// A message between members. At least one of the two is unfounded.
+/// A message of the bootstrap protocol. The sender or the receiver, or both, are not bootstrapped yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMessage {
-    /// The sender has no founding record.
+    /// Announces that the sender has no bootstrap record yet.
     Announcement(Announcement),
-    /// Offers the founding record to a member that it names.
+    /// Offers the bootstrap record to a member that the record lists.
     Offer(BootstrapRecord),
-    /// Tells the receiver that it can't join.
+    /// Rejects the receiver's attempt to take part in the cluster.
     Refusal {
-        /// The incarnation that can't join. A receiver with another incarnation ignores the message.
+        /// The data directory incarnation being rejected. A receiver with a different incarnation ignores the message.
         incarnation: Incarnation,
-        /// The reason.
+        /// The reason for the rejection.
         reason: BootstrapRefusal,
     },
 }
 
-/// The announcement of an unfounded member.
+/// The message with which a member announces that it is not bootstrapped yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
-    /// The incarnation of its data directory.
+    /// The incarnation (random id) of the sender's data directory.
     pub incarnation: Incarnation,
-    /// The digest of its configuration.
+    /// The digest of the sender's bootstrap settings.
     pub digest: ConfigurationDigest,
-    /// The incarnation of the lowest member to which it is bound.
+    /// The incarnation of the lowest-id member that the sender is bound to, or `None` if it isn't bound yet.
     pub lowest: Option<Incarnation>,
-    /// Set by the lowest member once all others are unfounded: asks the receiver to bind to this incarnation.
+    /// When sent by the member with the lowest id, asks the receiver to bind to the sender's incarnation. It is set
+    /// once all other members have announced that they are not bootstrapped.
     ///
-    /// From any other member it says that the sender can [place by zones](super::Placement::ByZones). Releases 0.1.0
-    /// and 0.1.1 neither set nor read it there, and would refuse a message with a further field.
+    /// When sent by any other member, indicates that the sender supports [zone-aware
+    /// placement](super::Placement::ByZones). Releases 0.1.0 and 0.1.1 neither set nor read the flag in that direction,
+    /// and would reject a message with an additional field.
     pub bind: bool,
-    /// Its failure domain.
+    /// The sender's failure domain.
     pub zone: String,
-    /// Its share of the load.
+    /// The sender's share of the load relative to the other nodes.
     pub weight: u32,
 }
 
-/// The reason why an unfounded node can't join.
+/// The reason why a bootstrapped member rejects a node that is still trying to bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapRefusal {
-    /// The cluster knows the node with another incarnation.
+    /// The cluster knows this node under a different incarnation, so its data directory was wiped or replaced.
     Wiped {
-        /// The incarnation that the founding record names.
+        /// The node's incarnation according to the bootstrap record.
         known: Incarnation,
     },
-    /// This cluster was founded without the node.
+    /// The cluster was bootstrapped without this node.
     NotNamed {
-        /// The cluster.
+        /// The id of the existing cluster.
         cluster: ClusterId,
     },
-    /// The cluster was founded with other settings than those of the node.
+    /// The cluster was bootstrapped with settings that differ from this node's.
     OtherConfiguration {
-        /// The cluster.
+        /// The id of the existing cluster.
         cluster: ClusterId,
     },
 }
 
 impl BootstrapMessage {
-    /// Encodes the message.
+    /// Encodes the message in its wire format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -103,10 +105,10 @@ impl BootstrapMessage {
         out.into()
     }
 
-    /// Reads what [`BootstrapMessage::encode`] wrote.
+    /// Decodes the output of [`BootstrapMessage::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged or of another format.
+    /// Fails if the bytes are corrupt or in an unknown format.
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != FORMAT {

@@ -1,15 +1,15 @@
-//! The founding of a cluster: the founding record, the layout that follows from it, and the protocol that spreads it.
+//! Cluster bootstrap: the bootstrap record, the shard layout derived from it, and the protocol that distributes it.
 //!
-//! * [`BootstrapRecord`]: the members with their incarnations, and the settings. The cluster's id is its hash. Shard
-//!   ids, arcs, replica ids, configurations and preferred leaders are a pure function of it
+//! * [`BootstrapRecord`]: the initial members with their incarnations, and the settings. The cluster id is the record's
+//!   hash. Shard ids, arcs, replica ids, Raft configurations and preferred leaders are a pure function of the record
 //!   ([`BootstrapRecord::layout`]).
-//! * [`IdentityFile`]: the identity of a data directory. The shell and the simulator store it through the same disk
-//!   trait. A node that joins after the founding has a [`JoinerFile`].
-//! * [`Bootstrapper`]: the protocol, without IO. It guarantees that at most one record is in force: [`bootstrapper`] explains
-//!   why.
+//! * [`IdentityFile`]: the identity of a data directory. The server and the simulator store it through the same disk
+//!   trait. A node that joins after the bootstrap has a [`JoinerFile`] instead.
+//! * [`Bootstrapper`]: the IO-free protocol. It guarantees that at most one record is in effect, as explained in
+//!   [`bootstrapper`].
 //!
-//! The record never changes. The meta shard, which has the id 0, replicates what changes after the founding: the
-//! addresses, zones and weights of the nodes.
+//! The record never changes. Data that can change after the bootstrap, such as node addresses, zones and weights, is
+//! replicated by the meta shard, which has id 0.
 
 pub mod bootstrapper;
 mod identity_file;
@@ -24,7 +24,7 @@ pub use identity_file::{
 };
 pub use joiner_file::{Admittance, JoinerFile, StoredIdentity};
 pub use message::{Announcement, BootstrapMessage, BootstrapRefusal};
-// Released programs know the type by this name.
+// Alias for compatibility with released code that uses the old type name.
 #[doc(hidden)]
 pub use record::BootstrapRecord as FoundingRecord;
 pub use record::{

@@ -1,7 +1,7 @@
-//! The founding record: its encoding, the cluster's id, and the layout of the shards.
+//! The bootstrap record: its encoding, the cluster id, and the initial shard layout.
 //!
-//! The record is written once and never changed. Its encoding is frozen, like the ring, because the cluster's id is a
-//! hash of it.
+//! The record is written once and never changed. Like the hash ring, its encoding is frozen, because the cluster id is
+//! a hash of the encoded record.
 
 use std::collections::BTreeMap;
 
@@ -21,43 +21,46 @@ use crate::{
     },
 };
 
-/// Most members with which a cluster can be founded. More are refused as invalid. A cluster may grow beyond it later.
+/// Maximum number of members with which a cluster can be bootstrapped. More are rejected as invalid. The cluster can
+/// grow beyond this limit later.
 pub const MEMBERS_MAX: usize = Level::FIRST.members_max();
-/// The same for shards, without the meta shard.
+/// Maximum number of shards with which a cluster can be bootstrapped, excluding the meta shard. More are rejected as
+/// invalid. The cluster can grow beyond this limit later.
 pub const SHARDS_MAX: u32 = Level::FIRST.shards_max() as u32;
-/// Default number of shards, without the meta shard.
+/// Default number of shards, excluding the meta shard.
 pub const SHARDS_DEFAULT: u32 = 12;
-/// Most replicas of a shard. More are refused as invalid.
+/// Maximum number of replicas per shard. More are rejected as invalid.
 pub const REPLICATION_MAX: u32 = 7;
-/// Default number of replicas.
+/// Default number of replicas per shard.
 pub const REPLICATION_DEFAULT: u32 = 3;
-/// Greatest weight of a node. A greater one is refused as invalid.
+/// Maximum weight (relative load share) of a node. A greater weight is rejected as invalid.
 pub const WEIGHT_MAX: u32 = 64;
 
-/// The settings that must be the same for all members.
+/// The bootstrap settings on which all of a cluster's initial members must agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapSettings {
-    /// The members and their addresses for peers, ascending by id. The addresses may differ from member to member.
+    /// The initial members and their peer addresses, ordered by id. Members must agree on the ids, but may use
+    /// different addresses for each other.
     pub members: BTreeMap<NodeId, String>,
-    /// Number of shards, without the meta shard.
+    /// Number of shards, excluding the meta shard.
     pub shards: u32,
-    /// Number of replicas of a shard; fewer if there are fewer members.
+    /// Number of replicas per shard. Shards get fewer replicas if the cluster has fewer members than this.
     pub replication: u32,
-    /// The durability of writes that set none.
+    /// The default durability, for writes that don't specify one.
     pub durability: Durability,
 }
 
 impl BootstrapSettings {
-    /// These members, with default settings.
+    /// Creates default settings for a cluster with the given initial members.
     #[must_use]
     pub fn new(members: BTreeMap<NodeId, String>) -> Self {
         Self { members, shards: SHARDS_DEFAULT, replication: REPLICATION_DEFAULT, durability: Durability::default() }
     }
 
-    /// Checks all bounds.
+    /// Checks that all settings are within their limits.
     ///
     /// # Errors
-    /// `Invalid`, with a message that names the setting.
+    /// Returns `Invalid`, with a message that names the offending setting.
     pub fn check(&self) -> Result<(), Error> {
         if self.members.is_empty() || self.members.len() > MEMBERS_MAX {
             return Err(Error::invalid(format!(
@@ -84,7 +87,7 @@ impl BootstrapSettings {
         Ok(())
     }
 
-    /// A digest of the members' ids, the number of shards, the replication, the durability and the ring's version.
+    /// Returns a digest of the member ids, shard count, replication factor, durability and ring version.
     #[must_use]
     pub fn digest(&self) -> ConfigurationDigest {
         digest(self.members.keys().copied(), self.shards, self.replication, self.durability)
@@ -92,14 +95,15 @@ impl BootstrapSettings {
 }
 
 impl ConfigurationDigest {
-    /// The digest of nodes whose ids are their places in a list of addresses, which therefore must be the same too.
+    /// Extends the digest with a list of addresses. Used for nodes whose ids are their positions in that list, so that
+    /// all members must also agree on the list.
     pub(super) fn with_addresses<'a>(self, addresses: impl Iterator<Item = &'a String>) -> Self {
         Self(addresses.fold(self.0, |digest, address| xxh3_64_with_seed(address.as_bytes(), digest)))
     }
 }
 
-/// A digest of the settings that must be the same for all members. It does not include addresses, zones, weights and
-/// incarnations.
+/// A digest of the bootstrap settings on which all members must agree. It doesn't cover zones, weights or incarnations.
+/// It covers addresses only if node ids are derived from a shared address list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConfigurationDigest(pub u64);
 
@@ -122,72 +126,76 @@ fn digest(
     ConfigurationDigest(xxh3_64(&bytes))
 }
 
-/// A member in the founding record.
+/// An initial member of a cluster, as listed in the bootstrap record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node.
+    /// The member's node id.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The incarnation (random id) of the member's data directory.
     pub incarnation: Incarnation,
-    /// Its address for peers when the cluster was founded.
+    /// The member's peer address at the time of the bootstrap.
     pub peer_address: String,
-    /// Its failure domain. An empty zone means that the node is a failure domain of its own.
+    /// The member's failure domain. An empty zone means that the node is its own failure domain.
     pub zone: String,
-    /// Its share of the load relative to the other nodes; at least 1.
+    /// The member's share of the load relative to the other nodes. At least 1.
     pub weight: u32,
 }
 
-/// The way in which a founding record places the shards. It is the record's format.
+/// The algorithm that places a new cluster's shards on its initial members. It is encoded as the bootstrap record's
+/// format number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// By [`place`]: no node gets more than its share, even if a shard then has a majority in one zone.
+    /// Balances the load using [`place`]. No node gets more than its share, even if that puts a quorum of some shard in
+    /// a single zone.
     #[default]
     ByLoad,
-    /// By [`place_by_zones`]. All founders must have [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
+    /// Spreads replicas across zones using [`place_by_zones`]. All initial members must support
+    /// [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
     ByZones,
 }
 
-/// The record that founds a cluster. A decoded record is within all bounds.
+/// The immutable record that defines a new cluster: its initial members and settings. Decoding checks that all fields
+/// are within their limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapRecord {
-    /// The members, ascending by id.
+    /// The cluster's initial members, ordered by id.
     pub members: Vec<Member>,
-    /// Number of shards, without the meta shard.
+    /// Initial number of shards, excluding the meta shard.
     pub shards: u32,
-    /// Number of replicas of a shard; fewer if there are fewer members.
+    /// Number of replicas per shard. Shards get fewer replicas if the cluster has fewer members than this.
     pub replication: u32,
-    /// The durability of writes that set none.
+    /// The default durability, for writes that don't specify one.
     pub durability: Durability,
-    /// The way in which the shards are placed.
+    /// The algorithm that places the initial shards on the members.
     pub placement: Placement,
 }
 
 impl BootstrapRecord {
-    /// The cluster's id: the hash of the record's encoding.
+    /// Returns the cluster id, which is the hash of the encoded record.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId(xxh3_128(&self.encode()))
     }
 
-    /// The digest of the settings in the record; see [`BootstrapSettings::digest`].
+    /// Returns the digest of the settings in the record. See [`BootstrapSettings::digest`].
     #[must_use]
     pub fn configuration_digest(&self) -> ConfigurationDigest {
         let ids = self.members.iter().map(|member| member.node);
         digest(ids, self.shards, self.replication, self.durability)
     }
 
-    /// The member with this id.
+    /// Returns the initial member with the given id, if there is one.
     #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
         Some(&self.members[index])
     }
 
-    /// The shard map at the founding, version 0: the meta shard, and the shards from 1 on the arcs of the ring in
-    /// ascending order.
+    /// Returns the cluster's initial shard map (version 0). It contains the meta shard, and data shards numbered from 1
+    /// that cover the ring's arcs in ascending order.
     ///
-    /// Replica ids count from 1 over all shards, so that each is unique. The preferred leader's replica comes first in
-    /// its shard. [`configuration`] gives a shard's configuration from its row.
+    /// Replica ids are numbered from 1 across all shards, so each is unique. Within a shard, the preferred leader's
+    /// replica comes first. [`configuration`] derives a shard's Raft configuration from its row.
     #[must_use]
     pub fn layout(&self) -> ShardMap {
         let nodes: Vec<_> = self.members.iter().map(description).collect();
@@ -219,7 +227,7 @@ impl BootstrapRecord {
         ShardMap { version: MapVersion(0), nodes, shards, ..ShardMap::default() }
     }
 
-    /// Encodes the record, for the disk and for other members.
+    /// Encodes the record, for storing on disk and for sending to other members.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -241,10 +249,10 @@ impl BootstrapRecord {
         out.into()
     }
 
-    /// Reads what [`BootstrapRecord::encode`] wrote.
+    /// Decodes the output of [`BootstrapRecord::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged, out of bounds, or of another format or ring version.
+    /// Fails if the bytes are corrupt, a field is out of range, or the format or ring version is unknown.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a founding record")) };
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
@@ -287,7 +295,7 @@ impl BootstrapRecord {
     }
 }
 
-/// The first configuration of a shard: every replica of its row is a voter.
+/// Returns a shard's initial Raft configuration, in which every replica in its shard map row is a voter.
 #[must_use]
 pub fn configuration(row: &ShardRow) -> Configuration {
     let nodes: BTreeMap<_, _> = row.replicas.iter().map(|place| (place.replica, place.node)).collect();
@@ -314,7 +322,7 @@ fn decode_member(reader: &mut Reader) -> Result<Member, CodecError> {
     Ok(Member { node, incarnation, peer_address, zone, weight })
 }
 
-/// Decodes a text of at most [`ADDRESS_BYTES_MAX`] bytes.
+/// Decodes a UTF-8 string of at most [`ADDRESS_BYTES_MAX`] bytes.
 pub(super) fn decode_text(reader: &mut Reader) -> Result<String, CodecError> {
     let bytes = reader.bytes()?;
     if bytes.len() > ADDRESS_BYTES_MAX {
@@ -340,7 +348,7 @@ pub(crate) mod tests {
     use crate::model::shard_map::CheckedMap;
     use proptest::prelude::*;
 
-    /// A record with the members 1..=count, of equal weight, each in a zone of its own.
+    /// Returns a bootstrap record with members `1..=count`, all with equal weight and each its own failure domain.
     pub(crate) fn record(count: u64, shards: u32, replication: u32) -> BootstrapRecord {
         let members = (1..=count)
             .map(|id| Member {
@@ -354,14 +362,16 @@ pub(crate) mod tests {
         BootstrapRecord { members, shards, replication, durability: Durability::Sync, placement: Placement::ByLoad }
     }
 
-    /// A record that places by zones, with a member for each letter, which names its zone.
+    /// Returns a bootstrap record with zone-aware placement. Each letter of `zones` adds one member, in the zone named
+    /// by that letter.
     pub(crate) fn zoned(zones: &str, shards: u32, replication: u32) -> BootstrapRecord {
         let mut record = record(zones.len() as u64, shards, replication);
         record.members.iter_mut().zip(zones.chars()).for_each(|(member, zone)| member.zone = zone.into());
         BootstrapRecord { placement: Placement::ByZones, ..record }
     }
 
-    /// Each start computes the layout again, so that of neither format may ever change.
+    /// Checks the shard layouts of both record formats against golden values. The layout is recomputed on every start,
+    /// so it must never change.
     #[test]
     fn golden_layouts_with_zones() {
         let layout = |record: BootstrapRecord| {
@@ -383,7 +393,8 @@ pub(crate) mod tests {
         );
     }
 
-    /// The cluster's id is a hash of this encoding, so it must never change.
+    /// Checks the record's encoding against a golden value. The cluster id is a hash of this encoding, so it must never
+    /// change.
     #[test]
     fn golden_encoding() {
         let record = record(1, 12, 3);

@@ -1,17 +1,19 @@
-//! The incarnations of a cluster. It begins a new one when it is recovered from the loss of a majority.
+//! Cluster incarnations. A cluster starts a new incarnation when it is recovered from a loss of quorum.
 //!
-//! Invariant: only nodes of the same incarnation talk with each other. A node that was left behind still believes in decisions
-//! that the new incarnation does not know, and could find a majority for them. Incarnations are compared before anything else that a
-//! greeting says about a member, so such a node can refuse others only for the time being.
+//! Invariant: only nodes of the same incarnation communicate with each other. A node that was left out of the recovery
+//! still holds decisions that the new incarnation doesn't know about, and could otherwise find a quorum for them.
+//! Incarnations are compared before anything else that a handshake says about a member, so such a node can reject
+//! others only temporarily.
 
 use std::fmt;
 
-/// The incarnation of a cluster in which a data directory takes part. The first one is the default.
+/// The cluster incarnation that a data directory belongs to. Each recovery from a loss of quorum starts a new one. The
+/// default value is the cluster's first incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterIncarnation {
-    /// The number of recoveries before it.
+    /// Number of recoveries that led up to this incarnation.
     pub number: u64,
-    /// A random number, which tells apart two recoveries of the same cluster; 0 for the first incarnation.
+    /// A random number that distinguishes two independent recoveries of the same cluster. 0 for the first incarnation.
     pub run: u64,
 }
 

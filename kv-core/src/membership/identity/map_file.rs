@@ -1,10 +1,11 @@
-//! The file `map`, in which a node stores the newest map of its cluster, so that it begins with that at its next start.
+//! The `map` file, in which a node stores the newest shard map that it has seen, so that it can start from that map
+//! after a restart.
 //!
-//! The file is written under another name and then renamed, so that it is either complete or that of before. It names
-//! its cluster: a directory that is used anew may still have the map of another one.
+//! The file is written under a temporary name and then renamed, so it always holds either the complete new map or the
+//! previous one. It includes the cluster id, because a reused directory may still contain another cluster's map.
 //!
-//! Invariant: nothing is lost with this file. Without it a node begins with the map of the founding, or with the one
-//! that admitted it, and asks others for a newer one.
+//! Invariant: losing this file loses no data. Without it, a node starts from the bootstrap map, or from the map that
+//! admitted it, and fetches a newer one from other nodes.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,29 +19,31 @@ use crate::{
     storage::disk::{DiskError, FileDisk, replace_file},
 };
 
-/// The path of the newest map in a data directory.
+/// The path of the stored shard map, relative to the data directory.
 pub const MAP_PATH: &str = "map";
-/// First bytes of the file.
+/// The magic number at the start of the shard map file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kv-map\0\0");
 const FORMAT: u8 = 1;
 const HASH_BYTES: usize = 8;
-/// Far more than the map of the largest cluster takes. A longer file counts as damaged.
+/// Maximum size of the shard map file, far more than the largest cluster needs. A larger file is treated as corrupt.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Reads the stored map of this cluster; `None` if there is none, or if the file is damaged or of another cluster.
+/// Reads the stored shard map. Returns `None` if the file is missing, corrupt or belongs to a cluster other than
+/// `cluster`.
 ///
 /// # Errors
-/// If the disk fails.
+/// Fails on a disk error.
 pub fn load_map(disk: &mut impl FileDisk, cluster: ClusterId) -> Result<Option<ShardMap>, DiskError> {
     let Some(size) = disk.size(MAP_PATH)? else { return Ok(None) };
     let bytes = disk.read(MAP_PATH, 0, usize::try_from(size).unwrap_or(usize::MAX).min(FILE_BYTES_MAX))?;
     Ok(decode(&bytes, cluster).ok())
 }
 
-/// Writes and syncs the newest map of this cluster, replacing the previous one.
+/// Writes and fsyncs the cluster's newest shard map, atomically replacing the previous one.
 ///
 /// # Errors
-/// `Full` if there is no room; then the previous map stays. After any other error the process must stop.
+/// Returns `Full` if the disk is out of space, in which case the previous map is kept. After any other error, the
+/// process must exit.
 pub fn store_map(disk: &mut impl FileDisk, cluster: ClusterId, map: &ShardMap) -> Result<(), DiskError> {
     replace_file(disk, MAP_PATH, &encode(cluster, map))
 }

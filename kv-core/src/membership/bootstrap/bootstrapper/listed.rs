@@ -1,15 +1,18 @@
-//! *Listed* nodes: all have one command line with a list of addresses, and a node's id is its place there.
+//! Bootstrap rules for *listed* nodes, which all share one command line with a list of addresses. A node's id is its
+//! position in that list.
 //!
-//! Such a node can't tell from its empty directory whether its cluster is new or has lost this disk. It runs the founding
-//! protocol, and joins instead if a member refuses it. Members that are not listed can't refuse it, but they keep
-//! greeting its address.
+//! A listed node with an empty data directory can't tell whether the cluster is new or its own disk was lost. It runs
+//! the bootstrap protocol, and switches to joining if a member rejects it. Members that are not in the list can't
+//! reject it, but they keep sending handshakes to its address.
 //!
-//! Invariant: a node that knows of a cluster binds to nobody, makes no record, and adopts only that cluster's. So a second
-//! cluster needs all listed nodes to be empty, without `--cluster-id`, and out of reach of all other members.
+//! Invariant: a node that knows of an existing cluster doesn't bind to anyone, doesn't create a bootstrap record, and
+//! adopts only that cluster's record. A second cluster can therefore form only if all listed nodes are empty, run
+//! without `--cluster-id`, and are unreachable from all other members.
 
 use crate::model::types::ClusterId;
 
-/// Time for which a node waits for greetings. A member takes up to four seconds to notice that its connection is dead.
+/// How long a listed node waits for handshakes from an existing cluster before it may bootstrap. A member can take up
+/// to four seconds to notice that its connection is dead.
 const LISTEN_MICROS: u64 = 5_000_000;
 
 #[derive(Clone, Debug)]
@@ -43,7 +46,8 @@ impl ListedNodeState {
         self.known_cluster.is_some()
     }
 
-    /// Why it founds no cluster, if it knows of one.
+    /// Returns a message that explains why the node won't bootstrap a new cluster, or `None` if it doesn't know of an
+    /// existing one.
     pub(super) fn wait_reason(&self) -> Option<String> {
         let cluster = self.known_cluster?;
         Some(format!(

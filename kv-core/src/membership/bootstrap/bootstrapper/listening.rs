@@ -1,15 +1,18 @@
-//! The wait of a founder that is not listed, for members of a cluster that exists already.
+//! The check for an existing cluster that an initial member performs before bootstrapping, unless it is a listed node.
 //!
-//! Only founding members refuse an emptied founder, and all of those may be empty. But the members that joined later keep
-//! greeting its address. The lowest member has its record before any other, so a cluster that greets it before that is
-//! not the one being founded.
+//! Only other initial members can reject an initial member whose disk was wiped, and all of them may have been wiped
+//! too. However, members that joined later keep sending handshakes to its address. The member with the lowest id gets
+//! the bootstrap record before any other, so a handshake that it receives before then must come from a different
+//! cluster than the one being bootstrapped.
 
 use crate::model::types::ClusterId;
 
-/// Members call a lost peer at least twice a second, and may take several addresses in turn. Scripts use a new node at
-/// once, so the wait must stay well within their first call's deadline.
+/// How long a sole initial member waits for handshakes from an existing cluster. Members redial a lost peer at least
+/// twice a second, and may cycle through several addresses. Scripts use a new node immediately, so the wait must stay
+/// well within the deadline of their first request.
 const SINGLE_MEMBER_WAIT_MICROS: u64 = 1_500_000;
-/// Several founders rarely lose all their disks, so they wait for one call only.
+/// How long to wait for handshakes from an existing cluster if there are several initial members. They rarely all lose
+/// their disks, so the wait covers only one connection attempt.
 const MULTI_MEMBER_WAIT_MICROS: u64 = 600_000;
 
 #[derive(Clone, Debug)]

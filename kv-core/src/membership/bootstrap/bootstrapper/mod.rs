@@ -1,25 +1,27 @@
-//! The protocol by which members agree on one founding record, without IO.
+//! The IO-free protocol by which a cluster's initial members agree on a single bootstrap record. The *lowest member* is
+//! the one with the lowest node id.
 //!
-//! 1. At each tick, every unfounded member announces its incarnation and a digest of its configuration.
-//! 2. When all others have announced to the lowest member that they are unfounded, with the same digest as its own, it
-//!    asks them to *bind* to its incarnation: to accept a record from this incarnation only. A member stores the
-//!    binding, synced, before it confirms it.
-//! 3. When all are bound to it, the lowest member stores the record, synced, and offers it. A member adopts the record,
-//!    synced, if and only if it names the member's own incarnation and digest and comes from the incarnation to which
-//!    the member is bound.
-//! 4. Every founded member offers the record to unfounded members that it names, and tells others why they can't join.
+//! 1. On every tick, each unbootstrapped member announces its incarnation and a digest of its configuration.
+//! 2. Once all other members have announced to the lowest member that they are unbootstrapped, with a digest that
+//!    matches its own, it asks them to *bind* to its incarnation, which means accepting a record only from that
+//!    incarnation. A member fsyncs the binding before confirming it.
+//! 3. Once all members are bound, the lowest member fsyncs the record and offers it. A member adopts and fsyncs the
+//!    record if and only if it contains the member's own incarnation and digest, and comes from the incarnation that
+//!    the member is bound to.
+//! 4. Every bootstrapped member offers the record to unbootstrapped members that the record lists, and sends a
+//!    rejection with the reason to any other node.
 //!
-//! **At most one record is in force.** A record names one incarnation of the lowest member, which made no other record.
-//! If the lowest member is wiped, its new incarnation asks the others to bind again. A member that was bound before
-//! then draws a new incarnation for itself, so that a record of the old lowest member, which may still be in the
-//! network, names no existing member. All members must bind before a record is made, and a founded member binds to no
-//! other: so no second record is made while a member has adopted the first. And since the lowest member asks for
-//! bindings only after all have announced that they are unfounded, no member gives up a record that others have
-//! adopted.
+//! **At most one record is in effect.** A record contains one incarnation of the lowest member, and that incarnation
+//! creates no other record. If the lowest member is wiped, its new incarnation asks the others to bind again. A member
+//! that was already bound then generates a new incarnation for itself, so that a record from the old lowest member,
+//! which may still be in flight, doesn't match any existing member. All members must bind before a record is created,
+//! and a bootstrapped member never binds again, so no second record is created once a member has adopted the first. And
+//! since the lowest member requests bindings only after all members have announced that they are unbootstrapped, no
+//! member abandons a record that others have adopted.
 //!
-//! *Caveats.* The first start needs all members. A member that is wiped after the record names it and before it has
-//! adopted the record is refused, which leaves the cluster one node short until it is replaced. Two processes with the
-//! lowest id can found two clusters, of which at most one gets followers.
+//! *Caveats.* The first start requires all members. A member that is wiped after the record is created but before
+//! adopting it is rejected, which leaves the cluster one node short until that member is replaced. Two processes with
+//! the lowest id can bootstrap two clusters, but at most one of them gets followers.
 
 mod listed;
 mod listening;
@@ -44,56 +46,58 @@ use crate::model::{
     types::{ClusterId, Incarnation, NodeId},
 };
 
-/// An action that the shell carries out for a [`Bootstrapper`]. Actions are carried out in order.
+/// An action that the IO layer must perform on behalf of a [`Bootstrapper`]. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapOutput {
-    /// Sends a message. It may be lost.
+    /// Sends a bootstrap message to another member. Delivery is best effort.
     Send {
-        /// The member that receives it.
+        /// The member to send the message to.
         to: NodeId,
-        /// The message.
+        /// The bootstrap message to send.
         message: BootstrapMessage,
     },
-    /// Writes and syncs the identity file, replacing the previous one. Then the shell calls [`Bootstrapper::persisted`].
+    /// Writes and fsyncs the identity file, replacing the previous one. The caller must then call
+    /// [`Bootstrapper::persisted`].
     Persist(IdentityFile),
-    /// The cluster is founded and the record is on disk: the node may start. Sent once.
+    /// The cluster is bootstrapped and the record is on disk, so the node can start. Emitted once.
     Bootstrapped(BootstrapRecord),
-    /// A description, for people, of what the node waits for. Sent whenever it changes.
+    /// A human-readable description of what the node is waiting for. Emitted whenever the description changes.
     Waiting(String),
-    /// The node can't take part. The process must end with this message. No other output follows.
+    /// The node can't take part in the bootstrap, and the process must exit with this message. No further outputs
+    /// follow.
     Stop(String),
 }
 
-/// The parameters of a [`Bootstrapper`].
+/// The parameters for creating a [`Bootstrapper`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapParams {
-    /// The node.
+    /// The id of the local node.
     pub node: NodeId,
-    /// The settings that must be the same for all members.
+    /// The cluster settings, which must be the same on all initial members.
     pub settings: BootstrapSettings,
-    /// The node's failure domain. An empty zone means that the node is a failure domain of its own.
+    /// The node's failure domain. An empty zone means that the node is its own failure domain.
     pub zone: String,
-    /// Its share of the load relative to the other nodes; at least 1.
+    /// The node's share of the load relative to the other nodes. Must be at least 1.
     pub weight: u32,
-    /// The level of its build.
+    /// The highest cluster level (feature version) that the node's binary supports.
     pub level: Level,
-    /// The identity file in the data directory; `None` if the directory is empty.
+    /// The identity file found in the data directory, or `None` if the directory is empty.
     pub on_disk: Option<IdentityFile>,
-    /// 128 random bits, drawn at this start. Incarnations are derived from them.
+    /// 128 random bits generated at process start, from which new incarnations (data directory ids) are derived.
     pub entropy: u128,
 }
 
-/// The protocol's state at one member.
+/// One member's state machine for the cluster bootstrap protocol.
 #[derive(Clone, Debug)]
 pub struct Bootstrapper {
     start: BootstrapParams,
-    /// The identity file on disk, or the one that is being written.
+    /// The current identity file, which is either on disk or being written.
     file: IdentityFile,
     phase: Phase,
     incarnations_generated: u64,
-    /// At the lowest member: the last announcement of each other member.
+    /// The latest announcement received from each other member. Used only by the member with the lowest id.
     announcements: BTreeMap<NodeId, Announcement>,
-    /// Members that were started with another configuration.
+    /// The members that were started with a different configuration than this node.
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
     waiting: String,
@@ -103,7 +107,7 @@ pub struct Bootstrapper {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The file is being written. Messages are ignored meanwhile, because members repeat them.
+    /// The identity file is being written. Incoming messages are ignored in the meantime, since members resend them.
     Persisting,
     Unbootstrapped,
     Bootstrapped,
@@ -112,28 +116,30 @@ enum Phase {
 }
 
 impl Bootstrapper {
-    /// Starts the protocol, and returns the first outputs.
+    /// Starts the bootstrap protocol, and returns the bootstrapper with its initial outputs.
     ///
     /// # Errors
-    /// `Invalid`, with advice for people, if the settings are out of bounds, do not include the node, or differ from
-    /// those in the data directory.
+    /// Returns `Invalid`, with advice for the operator, if the settings are out of range, don't include this node, or
+    /// differ from the settings in the data directory.
     pub fn new(start: BootstrapParams) -> Result<(Self, Vec<BootstrapOutput>), Error> {
         Self::begin(start, None, None)
     }
 
-    /// The same for a node that first waits a moment for greetings, and stops rather than found a second cluster.
+    /// Like [`Bootstrapper::new`], but the node first waits briefly for handshakes from an existing cluster, and stops
+    /// rather than bootstrap a second one.
     ///
     /// # Errors
-    /// Those of [`Bootstrapper::new`].
+    /// Fails in the same cases as [`Bootstrapper::new`].
     pub fn listening(start: BootstrapParams, tick_micros: u64) -> Result<(Self, Vec<BootstrapOutput>), Error> {
         let listening = ExistingClusterCheck::new(start.settings.members.len(), tick_micros);
         Self::begin(start, None, Some(listening))
     }
 
-    /// The same for a [listed] node. With the id of a cluster it founds no other.
+    /// Like [`Bootstrapper::new`], but for a [listed] node, whose id is its position in a shared address list. If
+    /// `cluster` is given, the node never bootstraps a different cluster.
     ///
     /// # Errors
-    /// Those of [`Bootstrapper::new`].
+    /// Fails in the same cases as [`Bootstrapper::new`].
     pub fn listed(
         start: BootstrapParams,
         cluster: Option<ClusterId>,
@@ -169,14 +175,14 @@ impl Bootstrapper {
                 let own = bootstrapper.file.incarnation;
                 if bootstrapper.file.record.is_none() && bootstrapper.file.lowest.is_none() && bootstrapper.is_lowest()
                 {
-                    // The node was started before, with settings in which another member was the lowest.
+                    // The node was previously started with settings in which another member had the lowest id.
                     bootstrapper.persist(IdentityFile { lowest: Some(own), ..bootstrapper.file.clone() }, &mut outputs);
                 } else {
                     bootstrapper.proceed(&mut outputs);
                 }
             }
             None => {
-                // The node announces its incarnation only once that is on disk. The lowest member is bound to itself
+                // The node announces its incarnation only after persisting it. The lowest member is bound to itself
                 // from the start.
                 let incarnation = bootstrapper.generate_incarnation();
                 let lowest = bootstrapper.is_lowest().then_some(incarnation);
@@ -187,7 +193,7 @@ impl Bootstrapper {
         Ok((bootstrapper, outputs))
     }
 
-    /// Must be called about every 100 ms.
+    /// Advances the protocol's timers and resends announcements. Must be called about every 100 ms.
     #[must_use]
     pub fn tick(&mut self) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
@@ -196,7 +202,8 @@ impl Bootstrapper {
                 self.send(to, self.announcement(), &mut outputs);
             }
             if let Some(listed) = &mut self.listed {
-                // The time for listening may end with this tick, and no message would prompt the record then.
+                // The wait for handshakes may expire on this tick, and no message would then trigger creating the
+                // record.
                 listed.tick();
                 self.record_if_all_are_bound(&mut outputs);
             }
@@ -209,7 +216,7 @@ impl Bootstrapper {
         outputs
     }
 
-    /// A member of this cluster has greeted the node, whichever node it expected.
+    /// Records that a member of `cluster` sent a handshake to this node, regardless of which node it expected to reach.
     pub fn record_handshake(&mut self, cluster: ClusterId) {
         if let Some(listed) = &mut self.listed {
             listed.record_handshake(cluster);
@@ -219,14 +226,15 @@ impl Bootstrapper {
         }
     }
 
-    /// Whether a listed node has learnt that its cluster exists without this directory. It has left the protocol, and
-    /// must join with a new incarnation.
+    /// Returns whether a listed node found that its cluster already exists without this data directory. The node has
+    /// then left the bootstrap protocol, and must join the cluster with a new incarnation.
     #[must_use]
     pub fn must_join(&self) -> bool {
         self.phase == Phase::Joining
     }
 
-    /// Handles a message from a member, or from a node that believes it is one.
+    /// Handles a bootstrap message from a member, or from a node that claims to be one, and returns the resulting
+    /// outputs.
     #[must_use]
     pub fn message(&mut self, from: NodeId, message: BootstrapMessage) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
@@ -238,11 +246,12 @@ impl Bootstrapper {
                 self.handle_announcement(from, other, &mut outputs)
             }
             (Phase::Unbootstrapped, BootstrapMessage::Offer(record)) => self.handle_offer(record, &mut outputs),
-            // A refusal of an earlier incarnation may still be in the network, and says nothing about this one.
+            // A rejection of an earlier incarnation may still be in flight, and doesn't apply to the current one.
             (Phase::Unbootstrapped, BootstrapMessage::Refusal { incarnation, reason })
                 if incarnation == self.file.incarnation =>
             {
-                // For a listed node this is no error: the cluster exists without this directory, so the node joins it.
+                // For a listed node this isn't an error: the cluster exists without this data directory, so the node
+                // joins it.
                 if self.listed.is_some() && !matches!(reason, BootstrapRefusal::OtherConfiguration { .. }) {
                     self.phase = Phase::Joining;
                     return outputs;
@@ -256,7 +265,8 @@ impl Bootstrapper {
         outputs
     }
 
-    /// Must be called when the file of the last [`BootstrapOutput::Persist`] is written and synced.
+    /// Resumes the protocol after a write. Must be called once the file from the last [`BootstrapOutput::Persist`] is
+    /// written and fsynced.
     #[must_use]
     pub fn persisted(&mut self) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
@@ -267,20 +277,21 @@ impl Bootstrapper {
         outputs
     }
 
-    /// The identity file of the data directory. Valid once persisted.
+    /// Returns the data directory's identity file. Valid only once it has been persisted.
     #[must_use]
     pub fn identity(&self) -> &IdentityFile {
         &self.file
     }
 
-    /// After [`BootstrapOutput::Stop`]: whether the reason is the node's configuration, and not its data directory.
+    /// Returns whether a [`BootstrapOutput::Stop`] was caused by the node's configuration rather than by its data
+    /// directory.
     #[must_use]
     pub fn is_misconfigured(&self) -> bool {
         self.is_misconfigured
     }
 
-    /// After [`BootstrapOutput::Waiting`]: whether the node only listens for a cluster that exists. Every first start has
-    /// this pause, so it is no sign of trouble.
+    /// Returns whether a [`BootstrapOutput::Waiting`] is only the brief wait for handshakes from an existing cluster.
+    /// That wait is part of every first start, so it doesn't indicate a problem.
     #[must_use]
     pub fn is_in_initial_wait(&self) -> bool {
         if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_bootstrap()) {
@@ -291,7 +302,7 @@ impl Bootstrapper {
         listens && self.is_lowest() && self.others().iter().all(|node| self.announcements.contains_key(node))
     }
 
-    /// Continues with the identity file that is now on disk.
+    /// Continues the protocol from the state in the identity file that is now on disk.
     fn proceed(&mut self, outputs: &mut Vec<BootstrapOutput>) {
         match self.file.record.clone() {
             None => {
@@ -318,7 +329,7 @@ impl Bootstrapper {
             return;
         }
 
-        // The digest covers the members' ids, but a peer's digest can't be trusted.
+        // The digest covers the member ids, but check membership anyway, since a peer's digest can't be trusted.
         let is_member = self.start.settings.members.contains_key(&from);
         if !is_member || other.digest != self.digest() {
             return self.handle_configuration_mismatch(from, outputs);
@@ -331,8 +342,9 @@ impl Bootstrapper {
             self.announcements.insert(from, other);
             debug_assert!(self.announcements.len() < self.start.settings.members.len(), "only other members are heard");
 
-            // The announcement asks for bindings once all are unfounded. It goes out at once, and again to a member
-            // that is not bound yet, so that the founding need not wait for ticks.
+            // Once all members have announced themselves, this node's announcement asks them to bind. Send it
+            // immediately, and resend it to any member that isn't bound yet, so that the bootstrap doesn't have to wait
+            // for ticks.
             if !was_complete && self.all_are_unbootstrapped() {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
@@ -345,8 +357,8 @@ impl Bootstrapper {
         } else if Some(from) == self.lowest() {
             let wanted = Some(other.incarnation);
             if other.bind && self.file.lowest != wanted {
-                // The node was bound to another incarnation. That one's record may name this node's incarnation, so it
-                // needs a new one.
+                // If the node was bound to another incarnation of the lowest member, that incarnation's record may
+                // contain this node's incarnation, so generate a new one.
                 point!(BoundAnew if self.file.lowest.is_some());
                 let incarnation =
                     if self.file.lowest.is_some() { self.generate_incarnation() } else { self.file.incarnation };
@@ -359,8 +371,8 @@ impl Bootstrapper {
         self.report_waiting(outputs);
     }
 
-    /// Handles a member with another configuration. Of the two, the one with the higher id stops, so that the lowest
-    /// member, which founds the cluster, keeps running.
+    /// Handles an announcement from a node with a different configuration. Of the two nodes, the one with the higher id
+    /// stops, so that the lowest member, which bootstraps the cluster, keeps running.
     fn handle_configuration_mismatch(&mut self, from: NodeId, outputs: &mut Vec<BootstrapOutput>) {
         if from < self.start.node {
             point!(BootstrapSettingsDiffered);
@@ -374,7 +386,7 @@ impl Bootstrapper {
             return self.stop(sentence, outputs);
         }
 
-        // The member's earlier announcement is void, and must not count towards a record.
+        // The member's earlier announcement is no longer valid, and must not count towards creating a record.
         self.announcements.remove(&from);
         if self.start.settings.members.contains_key(&from) {
             self.misconfigured.insert(from);
@@ -391,7 +403,8 @@ impl Bootstrapper {
         let is_from_the_bound_member =
             record.members.first().is_some_and(|lowest| Some(lowest.incarnation) == self.file.lowest);
         let same_settings = record.configuration_digest() == self.start.settings.digest();
-        // Any other record was made for an earlier incarnation of this node, or by one of the lowest member.
+        // Any other record was created for an earlier incarnation of this node, or by an earlier incarnation of the
+        // lowest member.
         if names_this_node && is_from_the_bound_member && same_settings {
             self.persist(IdentityFile { record: Some(record), ..self.file.clone() }, outputs);
         } else {
@@ -399,12 +412,13 @@ impl Bootstrapper {
         }
     }
 
-    /// Offers the record to an unfounded member that it names, and tells any other node why it can't join.
+    /// Responds to an announcement after this node is bootstrapped. Offers the record if it lists the sender, and
+    /// otherwise rejects the sender with a reason.
     fn answer_as_bootstrapped(&self, from: NodeId, other: &Announcement, outputs: &mut Vec<BootstrapOutput>) {
         let Some(record) = &self.file.record else { return };
         let cluster = record.cluster_id();
         let digest = record.configuration_digest();
-        // The digest of a listed node also covers the addresses, so both forms are accepted.
+        // A listed node's digest also covers the addresses, so accept both forms.
         let digests = [digest, digest.with_addresses(record.members.iter().map(|member| &member.peer_address))];
         let reason = match record.member(from) {
             None => BootstrapRefusal::NotNamed { cluster },
@@ -428,7 +442,8 @@ impl Bootstrapper {
             return;
         }
 
-        // Greetings count only here, where no founder is left that could refuse this node with a better reason.
+        // Act on handshakes only at this point, when no initial member is left that could reject this node with a more
+        // specific reason.
         match self.listening {
             Some(ExistingClusterCheck { contacted_by: Some(cluster), .. }) => {
                 return self.stop(existing_cluster_message(self.start.node, cluster), outputs);
@@ -448,7 +463,7 @@ impl Bootstrapper {
         };
         let members: Vec<Member> = settings.members.iter().map(member).collect();
 
-        // A member other than the lowest sets `bind` to say that it can place by zones.
+        // Members other than the lowest set `bind` to signal that they support zone-aware placement.
         let all_can = self.can_place_by_zones() && self.announcements.values().all(|other| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;

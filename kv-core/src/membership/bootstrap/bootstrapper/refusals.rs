@@ -1,4 +1,5 @@
-//! Why a node can't take part in a founding, in words that say what to do.
+//! Checks and error messages for a node that can't take part in a bootstrap. Each message tells the operator what to
+//! do.
 
 use super::BootstrapParams;
 use crate::{
@@ -33,8 +34,8 @@ pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
     }
 
     let Some(record) = &file.record else {
-        // The node is bound to another member, whose record may name it. It must not take part in a second founding
-        // with the same incarnation.
+        // If the node is bound to another member, that member's record may list it. It must not take part in a second
+        // bootstrap with the same incarnation.
         let is_lowest = settings.members.keys().next() == Some(&node);
         if is_lowest && file.lowest.is_some_and(|lowest| lowest != file.incarnation) {
             return Err(Error::invalid(format!(

@@ -1,4 +1,5 @@
-//! Tests of each step of the protocol, and of many random runs with losses, repetitions, crashes and wiped disks.
+//! Tests each step of the bootstrap protocol, and runs many randomized scenarios with lost and duplicated messages,
+//! crashes and wiped disks.
 
 use std::collections::VecDeque;
 
@@ -21,7 +22,7 @@ fn start(node: NodeId, count: u64, on_disk: Option<IdentityFile>, entropy: u128)
     }
 }
 
-/// A small random generator of our own, so that the meaning of a seed never changes.
+/// A minimal PRNG, implemented here so that a given seed always produces the same run.
 struct Random(u64);
 
 impl Random {
@@ -41,7 +42,7 @@ struct Machine {
 struct World {
     count: u64,
     machines: BTreeMap<NodeId, Machine>,
-    /// Messages under way. They outlive crashes and wipes, and arrive in any order.
+    /// The messages in flight. They survive crashes and wipes, and can be delivered in any order.
     network: VecDeque<(NodeId, NodeId, BootstrapMessage)>,
     random: Random,
     starts: u128,
@@ -76,14 +77,14 @@ impl World {
     fn start(&mut self, node: NodeId) {
         self.starts += 1;
         let disk = self.machines[&node].disk.clone();
-        // The founder gets the file as its bytes decode.
+        // Round-trip the file through its encoding, as a real restart would.
         let disk = disk.map(|file| IdentityFile::decode(&file.encode()).unwrap());
         let (bootstrapper, outputs) = Bootstrapper::new(start(node, self.count, disk, self.starts)).unwrap();
         self.machines.get_mut(&node).unwrap().bootstrapper = Some(bootstrapper);
         self.take(node, outputs);
     }
 
-    /// Ends the process. The file that it was writing is on disk or not.
+    /// Kills a node's process. An identity file write that is in progress reaches the disk or is lost, at random.
     fn crash(&mut self, node: NodeId) {
         let written = self.random.below(2) == 0;
         let machine = self.machines.get_mut(&node).unwrap();
@@ -149,7 +150,7 @@ impl World {
         }
     }
 
-    /// Runs one random step. `crashes` and `wipes` are their chances in 1,000.
+    /// Runs one random simulation step. `crashes` and `wipes` are the probabilities of those faults, in thousandths.
     fn step(&mut self, crashes: u64, wipes: u64) {
         let node = NodeId(1 + self.random.below(self.count));
         let running = self.machines[&node].bootstrapper.is_some();
@@ -168,14 +169,14 @@ impl World {
             _ => self.tick(node),
         }
 
-        // Old messages stay, but only a limited number.
+        // Keep old messages in flight, but limit their number.
         while self.network.len() > 60 {
             let index = self.random.below(self.network.len() as u64) as usize;
             self.network.remove(index);
         }
     }
 
-    /// Starts all members, including those that had stopped, and loses no messages.
+    /// Starts all members, including any that had stopped, and runs the protocol without losing messages.
     fn run_without_faults(&mut self) {
         for machine in self.machines.values_mut() {
             if machine.stopped.take().is_some() {
@@ -203,7 +204,7 @@ impl World {
         }
     }
 
-    /// Delivers all messages except offers, which it returns.
+    /// Delivers all messages except offers of the bootstrap record, which are withheld and returned.
     fn run_without_offers(&mut self) -> Vec<(NodeId, NodeId, BootstrapMessage)> {
         let mut offers = Vec::new();
         loop {
@@ -300,7 +301,8 @@ fn another_configuration_stops_the_higher_id() {
     assert_eq!(two.tick(), []);
 }
 
-/// Founds node 1 of three members, and returns its answer to an announcement.
+/// Bootstraps a three-member cluster, and sends node 1 an announcement modified by `change`. Returns node 1's response
+/// and the announcement.
 fn answer_of_bootstrapped_node(from: NodeId, change: impl Fn(&mut Announcement)) -> (BootstrapMessage, Announcement) {
     let mut world = World::new(3, 0);
     world.run_without_faults();
@@ -365,7 +367,8 @@ fn settings_that_are_not_those_of_the_directory_are_refused() {
     assert!(Bootstrapper::new(moved).is_ok(), "addresses may change");
 }
 
-/// Starts a node as the lowest that was first started with settings in which it was not.
+/// Restarts a node as the member with the lowest id, after it was first started with settings in which it wasn't.
+/// `lowest` is the binding in its identity file.
 fn restart_as_lowest_member(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
     let file = IdentityFile { node: NodeId(1), incarnation: Incarnation(7), lowest, record: None };
     Bootstrapper::new(start(NodeId(1), 3, Some(file), 1))
@@ -411,14 +414,14 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
     for seed in 0..3_000 {
         let mut world = World::new(3, seed);
         (0..250).for_each(|_| world.step(20, 25));
-        // Twice, because the first time may deliver refusals from members that were wiped since.
+        // Run twice, because the first run may deliver rejections from members that have since been wiped.
         world.run_without_faults();
         world.run_without_faults();
         bootstrapped += world.bootstrapped_count();
         stopped += world.machines.values().filter(|machine| machine.stopped.is_some()).count();
         for machine in world.machines.values() {
-            // A node that is neither founded nor stopped waits for the lowest member, which has stopped because it was
-            // wiped.
+            // A node that is neither bootstrapped nor stopped must be waiting for the lowest member, which stopped
+            // because it was wiped.
             let waits = machine.disk.as_ref().is_some_and(|file| file.record.is_none()) && machine.stopped.is_none();
             assert!(!waits || world.machines[&NodeId(1)].stopped.is_some(), "seed {seed}");
         }
@@ -427,8 +430,8 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
     assert!(stopped > 1_000, "{bootstrapped} founded, {stopped} stopped: the worlds are too tame");
 }
 
-/// The lowest member is wiped while its record is under way. Without binding to an incarnation, there would be two
-/// records.
+/// Checks that only one bootstrap record takes effect if the lowest member is wiped while its record is in flight.
+/// Without binding to an incarnation, there would be two records.
 #[test]
 fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     let mut world = World::new(3, 0);
@@ -446,8 +449,8 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     world.run_without_faults();
     assert_eq!((world.bootstrapped_count(), world.records()), (3, vec![&second]));
 
-    // Once a member has adopted the record, a wiped lowest member can't found another cluster, and the third does not
-    // give the record up.
+    // Once a member has adopted the record, a wiped lowest member can't bootstrap another cluster, and the third member
+    // doesn't abandon the record.
     let mut world = World::new(3, 0);
     world.run_without_faults();
     world.wipe(NodeId(1));
@@ -489,7 +492,9 @@ fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone()
     assert_eq!([placement(0, ""), placement(1, "a"), placement(3, "a")], [Placement::ByLoad; 3]);
 }
 
-/// Runs listening founders with ticks of 100 ms. Returns the ticks until the lowest has a record, or why it has stopped.
+/// Bootstraps `count` members that first check for an existing cluster, using 100 ms ticks. The node `contacted`, if
+/// any, receives a handshake from such a cluster. Returns the number of ticks until the lowest member has a record, or
+/// the message with which it stopped.
 fn listen(count: u64, contacted: Option<NodeId>) -> Result<u64, String> {
     let mut bootstrappers = BTreeMap::new();
     let mut outputs = VecDeque::new();
