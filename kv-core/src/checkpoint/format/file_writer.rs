@@ -28,8 +28,8 @@ pub(crate) const UNFINISHED_SUFFIX: &str = ".new";
 /// Number of bytes after which a file being written is fsynced. A WAL fsync may have to queue behind this much data at
 /// the device.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
-/// The fsync interval for files with large records, in bytes. With large records, the WAL writes so much per fsync that
-/// checkpoints would fall behind at the usual interval.
+/// The fsync interval for files with large records, in bytes. Large records make each WAL fsync cover more data, and
+/// checkpoints would fall behind the WAL at the usual interval.
 const LARGE_RECORD_UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// Average record size above which a file counts as having large records.
 const LARGE_RECORD_BYTES: u64 = 4 * 1024;
