@@ -63,8 +63,8 @@ pub enum BootstrapOutput {
     Bootstrapped(BootstrapRecord),
     /// A human-readable description of what the node is waiting for. Emitted whenever the description changes.
     Waiting(String),
-    /// The node can't take part in the bootstrap, and the process must exit with this message. No further outputs
-    /// follow.
+    /// The node can't take part in the bootstrap, and the process must exit with this message. This is always the last
+    /// output.
     Stop(String),
 }
 
