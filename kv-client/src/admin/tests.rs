@@ -1,4 +1,4 @@
-//! Tests of what is said about layouts that real clusters rarely come to.
+//! Tests of the status messages and forecasts for layouts that rarely occur in real clusters.
 
 use kv_core::types::{Epoch, NodeId, ShardId};
 use kv_proto::v1;

@@ -1,5 +1,5 @@
-//! The place where a client's operations run: a cluster with the client's near-cache before it, a store in this process,
-//! or a snapshot of either.
+//! The backend that executes a client's operations: a cluster with the client's near-cache in front of it, an
+//! in-process store, or a snapshot of either.
 
 use std::{
     collections::HashMap,
@@ -41,18 +41,18 @@ use crate::{
     },
 };
 
-/// Deadline of a call that sets none.
+/// The default deadline for calls that don't set their own.
 pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
 
-/// The longest deadline of a call. A longer one is shortened to this.
+/// Maximum timeout of a call. Longer deadlines are capped at this value.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The settings of a client.
+/// A client's connection settings, near-caches and operation defaults.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) dial: dial::settings::Settings,
     pub(crate) near_caches: Vec<near_cache::Settings>,
-    // The defaults of operations that set none.
+    // Defaults for operations that don't set their own.
     pub(crate) deadline: Duration,
     pub(crate) consistency: Consistency,
     pub(crate) durability: Option<Durability>,
@@ -70,40 +70,42 @@ impl Default for Settings {
     }
 }
 
-/// A store in this process, which answers at once. [`MemoryKv`](crate::testing::MemoryKv) is the only one.
+/// An in-process store that responds immediately. The only implementation is [`MemoryKv`](crate::testing::MemoryKv).
 pub(crate) trait LocalStore: Debug + Send + Sync {
-    /// Runs an operation.
+    /// Executes an operation against the store and returns its result.
     fn run(&self, operation: Operation) -> Result<Answer>;
 
-    /// Starts a watch. Returns its first token, and its news from there on.
+    /// Starts a watch. Returns its initial resume token and the feed of subsequent updates.
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)>;
 
-    /// Opens a snapshot.
+    /// Opens a snapshot of a key range.
     fn snapshot(&self, range: &KeyRange) -> Result<Box<dyn View>>;
 
-    /// Waits until a partition has messages.
+    /// Waits until a topic partition has messages available.
     fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>>;
 }
 
-/// A node that runs single calls for a client in its own process. So the node serves topics with the client's code.
+/// Executes individual calls on a node, on behalf of a client in the same process. This lets the node reuse the
+/// client's code to serve topics.
 pub trait Relay: Debug + Send + Sync {
-    /// Runs a call within this time. It has no session.
+    /// Executes one call with `time` as its timeout. The call doesn't belong to a session.
     fn call(
         &self,
         call: v1::op::Operation,
         time: Duration,
     ) -> BoxFuture<'_, std::result::Result<v1::result::Result, CoreError>>;
 
-    /// The level of the node's cluster.
+    /// Returns the feature level of the node's cluster.
     fn level(&self) -> Level;
 
-    /// The bytes that a subscriber should read ahead at most, since it shares the node's memory with others.
+    /// Returns the maximum number of bytes that a subscriber should read ahead, given that it shares the node's memory
+    /// with other subscribers.
     fn read_ahead_bytes(&self) -> u64 {
         u64::MAX
     }
 }
 
-/// A cluster that the client has found, with the parts of the client that depend on it.
+/// A cluster that the client has discovered, along with the watch connections and near-caches that depend on it.
 pub(super) struct ConnectedCluster {
     pub(super) cluster: Arc<Cluster>,
     watches: Arc<Connections>,
@@ -111,10 +113,10 @@ pub(super) struct ConnectedCluster {
 }
 
 impl ConnectedCluster {
-    /// Finds the cluster.
+    /// Discovers the cluster and creates the near-caches for it.
     ///
     /// # Errors
-    /// Those of [`Cluster::connect`].
+    /// Same as [`Cluster::connect`].
     pub(super) async fn find(settings: &Settings, deadline: Instant) -> Result<Self> {
         let cluster = Arc::new(Cluster::connect(&settings.dial, deadline).await?);
         let near_caches = NearCaches::new(&settings.near_caches, &cluster);
@@ -122,7 +124,8 @@ impl ConnectedCluster {
     }
 }
 
-/// Background tasks hold the cluster and the cache, so these would never be dropped by themselves.
+/// Closes the cluster and the caches explicitly. Background tasks hold references to them, so they would otherwise
+/// never be dropped.
 impl Drop for ConnectedCluster {
     fn drop(&mut self) {
         self.cluster.close();
@@ -130,20 +133,22 @@ impl Drop for ConnectedCluster {
     }
 }
 
-/// Runs operations. A client, its clones and the builders of their operations share one; the last of them closes it.
+/// Executes a client's operations. The backend is shared by the client, its clones and their operation builders, and is
+/// closed when the last of them is dropped.
 #[derive(Clone)]
 pub(crate) struct Backend {
     shared: Arc<Shared>,
-    /// The locks on whose tokens the operations of this clone rely. That of a [`Client`](crate::Client) has none.
+    /// The held locks whose fencing tokens this clone's operations depend on. Empty for the backend of a
+    /// [`Client`](crate::Client).
     claims: Vec<Arc<Claim>>,
 }
 
-// A caller that panics leaves nothing half done: no code of a caller runs while the client changes its own state. The
-// cell in `Store` would hide that.
+// A panic in application code can't leave the client inconsistent, because no application code runs while the client
+// updates its state. The cell in `Store` keeps the compiler from inferring this.
 impl UnwindSafe for Backend {}
 impl RefUnwindSafe for Backend {}
 
-/// Every handle shows its backend, so this shows nothing of the calls under way or of the stored data.
+/// Omits in-flight calls and stored data, because every handle's `Debug` output includes its backend.
 impl Debug for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.shared.store {
@@ -172,23 +177,24 @@ enum Store {
     Snapshot {
         view: Box<dyn View>,
         range: KeyRange,
-        /// The backend that has opened it, which stays connected and has the map.
+        /// The backend that opened the snapshot. It keeps the connection open and provides the shard map.
         origin: Backend,
     },
 }
 
-/// A cluster that may not have been found yet.
+/// A cluster that is discovered lazily, on first use.
 #[derive(Clone)]
 struct LazyCluster {
     found: Arc<OnceLock<ConnectedCluster>>,
-    /// Each runtime has one search at a time. It waits for no other runtime, which may have stopped running.
+    /// Locks that allow one discovery at a time per Tokio runtime. A runtime never waits for another runtime's
+    /// discovery, because that runtime may have stopped running.
     discovery_locks: Arc<Mutex<HashMap<runtime::Id, DiscoveryLock>>>,
 }
 
 type DiscoveryLock = Arc<tokio::sync::Mutex<()>>;
 
 impl LazyCluster {
-    /// The addresses of the first few nodes that the client knows by now.
+    /// Returns the addresses of the first few nodes that the client currently knows.
     fn first_addresses(&self) -> Vec<String> {
         const SHOWN_MAX: usize = 5;
         let Some(found) = self.found.get() else { return Vec::new() };
@@ -202,9 +208,10 @@ impl LazyCluster {
         turns.entry(Handle::current().id()).or_default().clone()
     }
 
-    /// Looks for the cluster, unless the search of an earlier caller finds it.
+    /// Discovers the cluster, unless a discovery started by an earlier caller succeeds first.
     ///
-    /// A search outlives its caller. With a frozen node it takes half a second, which callers may never have.
+    /// Discovery runs in a task that outlives its caller. If a node is hung, it takes half a second, which may be
+    /// longer than any caller is willing to wait.
     async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
         let turn = timeout_at(deadline, self.discovery_lock().lock_owned()).await.map_err(late)?;
@@ -223,7 +230,7 @@ impl LazyCluster {
 }
 
 impl Backend {
-    /// A cluster. If it is not found yet, the first call looks for it.
+    /// Creates a backend for a cluster. If `connected` is `None`, the first call discovers the cluster.
     pub(super) fn of_cluster(settings: Settings, connected: Option<ConnectedCluster>) -> Self {
         let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
         Self::new(Store::Cluster(LazyCluster { found, discovery_locks: Arc::default() }), settings)
@@ -241,7 +248,8 @@ impl Backend {
         Self { shared: Arc::new(Shared { store, settings, releases: Arc::default() }), claims: Vec::new() }
     }
 
-    /// A clone whose operations fail if a restore has made the token of one of these locks void.
+    /// Returns a clone whose operations fail if a cluster restore has invalidated the fencing token of any of the given
+    /// locks.
     pub(super) fn with_claims(&self, claims: &[Arc<Claim>]) -> Self {
         Self { shared: self.shared.clone(), claims: claims.to_vec() }
     }
@@ -258,7 +266,7 @@ impl Backend {
         self.shared.settings.durability
     }
 
-    /// See [`Relay::read_ahead_bytes`].
+    /// Returns the maximum number of bytes that a subscriber should read ahead. See [`Relay::read_ahead_bytes`].
     pub(crate) fn read_ahead_bytes(&self) -> u64 {
         match &self.shared.store {
             Store::Relayed(relay) => relay.read_ahead_bytes(),
@@ -270,7 +278,8 @@ impl Backend {
         self.shared.settings.deadline
     }
 
-    /// The end of a call that begins now, and has this deadline or the default.
+    /// Returns the instant at which a call that starts now times out. Uses the client's default timeout if `deadline`
+    /// is `None`.
     pub(crate) fn call_deadline(&self, deadline: Option<Duration>) -> Instant {
         Instant::now() + self.call_timeout(deadline)
     }
@@ -279,18 +288,18 @@ impl Backend {
         deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
     }
 
-    /// The cluster, if the client has found it.
+    /// Returns the connected cluster, or `None` if the client has not discovered one.
     pub(super) fn found(&self) -> Option<&ConnectedCluster> {
         let Store::Cluster(lazy) = &self.shared.store else { return None };
         lazy.found.get()
     }
 
-    /// The near-caches, if the client has found its cluster.
+    /// Returns the near-caches, or `None` if the client has not discovered a cluster.
     pub(super) fn near_caches(&self) -> Option<&NearCaches> {
         Some(&self.found()?.near_caches)
     }
 
-    /// Runs an operation. It may begin before the first poll.
+    /// Executes an operation. The operation may start before the returned future is first polled.
     pub(super) fn run(&self, operation: Operation, deadline: Option<Duration>) -> impl Future<Output = Result<Answer>> {
         let span = span(|| operation.name());
         if span.is_disabled()
@@ -302,7 +311,7 @@ impl Backend {
             return Either::Left(connected.cluster.run_within(operation, &self.claims, time));
         }
 
-        // Without the box, the future of every call would be as large as this one, and be copied several times.
+        // Without the box, every call's future would be as large as this one, and would be copied several times.
         Either::Right(Box::pin(self.run_in_store(operation, deadline).instrument(span)))
     }
 
@@ -331,7 +340,7 @@ impl Backend {
         }
     }
 
-    /// Opens a snapshot, and returns the backend for its reads.
+    /// Opens a snapshot of a key range, and returns a backend that reads from it.
     pub(super) async fn open_snapshot(self, range: KeyRange, deadline: Option<Duration>) -> Result<Self> {
         let deadline = self.call_deadline(deadline);
         let view = match &self.shared.store {
@@ -346,13 +355,13 @@ impl Backend {
         Ok(Self::new(Store::Snapshot { view, range, origin: self }, settings))
     }
 
-    /// Closes the snapshot, if this is the backend of one.
+    /// Closes the snapshot that this backend reads from. Does nothing for other backends.
     pub(super) async fn close_snapshot(&self) -> Result<()> {
         let Store::Snapshot { view, .. } = &self.shared.store else { return Ok(()) };
         view.close().await
     }
 
-    /// Starts a watch. Returns its first token, and its news from there on.
+    /// Starts a watch. Returns its initial resume token and the feed of subsequent updates.
     pub(super) async fn subscribe(
         &self,
         watch: Subscription,
@@ -372,7 +381,7 @@ impl Backend {
         }
     }
 
-    /// The level of the cluster, as far as the client has heard. Levels only rise.
+    /// Returns the latest cluster feature level known to the client. A cluster's level never decreases.
     pub(super) async fn level(&self) -> Result<Level> {
         match &self.shared.store {
             Store::Cluster(_) | Store::Snapshot { .. } => self.with_map(None, |map| map.members.level).await,
@@ -381,7 +390,7 @@ impl Backend {
         }
     }
 
-    /// Looks at the map of the shards. That of a local store is empty.
+    /// Calls `look` with the client's shard map. The map is empty for an in-process store.
     pub(super) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
         let backend = if let Store::Snapshot { origin, .. } = &self.shared.store { origin } else { self };
         let router = match &backend.shared.store {
@@ -393,10 +402,11 @@ impl Backend {
         Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
     }
 
-    /// The cluster.
+    /// Returns the cluster, discovering it first if necessary.
     ///
     /// # Errors
-    /// `Invalid` for a local store; else those of [`Cluster::connect`].
+    /// Fails with `Invalid` if the backend is not a cluster, for example an in-memory store. Otherwise, same as
+    /// [`Cluster::connect`].
     pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
         match &self.shared.store {
             Store::Cluster(lazy) => Ok(&self.connected(lazy, deadline).await?.cluster),
@@ -406,10 +416,12 @@ impl Backend {
         }
     }
 
-    /// The cluster, with its background tasks running. Looks for it if it is not found yet.
+    /// Returns the connected cluster, discovering it first if necessary, and ensures that its background tasks are
+    /// running.
     async fn connected<'a>(&self, lazy: &'a LazyCluster, deadline: Instant) -> Result<&'a ConnectedCluster> {
         if lazy.found.get().is_none() {
-            // In a task, since a caller that is not polled would keep its turn from all others.
+            // Run this in a task. Otherwise a caller that stops being polled could hold the discovery lock and block
+            // all other callers.
             let find = Box::pin(lazy.clone().find(self.shared.settings.clone(), deadline));
             SpawnedFuture::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
         }
@@ -430,7 +442,8 @@ impl Backend {
     }
 }
 
-/// The span of a request with all its retries. It has no key either, since keys may be secrets such as session ids.
+/// Creates the tracing span that covers a request and all its retries. The span doesn't record the key, because keys
+/// may be secrets such as session ids.
 fn span(operation: impl FnOnce() -> &'static str) -> Span {
     tracing::debug_span!(target: "kv_client", "kv", operation = operation())
 }

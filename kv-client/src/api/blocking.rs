@@ -1,4 +1,4 @@
-//! The client for programs without async.
+//! A blocking client for programs that don't use async.
 //!
 //! ```no_run
 //! # fn main() -> kv_client::Result<()> {
@@ -9,13 +9,14 @@
 //! # Ok(()) }
 //! ```
 //!
-//! One thread in the background serves the connections and renews locks, also between calls. It ends with the last clone of
-//! the client, and of its iterators, snapshots and guards.
+//! A background thread drives the connections and renews locks, even between calls. It exits once the last clone of the
+//! client and all its iterators, snapshots and guards have been dropped.
 //!
-//! Each method has the promises and errors of its async namesake.
+//! Each method has the same guarantees and errors as the async method of the same name.
 //!
 //! # Panics
-//! A call panics within an async task, whose thread it would block, and within the closure of an update or a transaction.
+//! Calls panic inside an async task, where they would block the executor thread, and inside the closure of an update or
+//! a transaction.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +54,7 @@ use crate::model::{
     value::IntoValue,
 };
 
-/// A client whose calls block. It is cheap to clone, and many threads can use it at once.
+/// A blocking client. It is cheap to clone and can be used from multiple threads concurrently.
 #[derive(Clone, Debug)]
 pub struct Client {
     client: AsyncClient,
@@ -61,67 +62,67 @@ pub struct Client {
 }
 
 impl Client {
-    /// As [`AsyncClient::connect`].
+    /// Connects to a cluster with default settings. See [`AsyncClient::connect`].
     pub fn connect(url: impl AsRef<str>) -> Result<Self> {
         Self::connect_with(AsyncClient::builder().url(url.as_ref())?)
     }
 
-    /// As [`ClientBuilder::connect`].
+    /// Connects to a cluster with the settings in `builder`. See [`ClientBuilder::connect`].
     pub fn connect_with(builder: ClientBuilder) -> Result<Self> {
         let runtime = Runtime::start()?;
         Ok(Self { client: runtime.handle.block_on(builder.connect())?, runtime })
     }
 
-    /// Wraps a client from [`ClientBuilder::connect_lazy`] or from a [`MemoryKv`](crate::testing::MemoryKv).
+    /// Wraps an async client created by [`ClientBuilder::connect_lazy`] or by a [`MemoryKv`](crate::testing::MemoryKv).
     ///
     /// # Errors
-    /// `Overloaded` if the system gives the process no further thread or file.
+    /// Fails with `Overloaded` if the process can't create another thread or file descriptor.
     pub fn new(client: AsyncClient) -> Result<Self> {
         Ok(Self { client, runtime: Runtime::start()? })
     }
 
-    /// Makes any call of the async client, and waits for its result. Keep this client as long as a result that works in the
-    /// background, such as a watched map.
+    /// Runs any call on the async client and blocks until it completes. If the result does work in the background, as a
+    /// watched map does, keep this client alive for as long as that result is in use.
     pub fn run<'a, Call: IntoFuture>(&'a self, call: impl FnOnce(&'a AsyncClient) -> Call) -> Call::Output {
         self.runtime.handle.block_on(async { call(&self.client).await })
     }
 
-    /// Turns any stream of the async client into an iterator.
+    /// Converts any stream returned by the async client into a blocking iterator.
     pub fn iterate<S: Stream>(&self, stream: S) -> Iter<S> {
         Iter { stream: Box::pin(stream), runtime: self.runtime.clone() }
     }
 
-    /// As [`AsyncClient::close`].
+    /// Blocks until the background releases of dropped locks and consumers have finished. See [`AsyncClient::close`].
     pub fn close(&self) -> Result<()> {
         self.run(AsyncClient::close)
     }
 
-    /// As [`AsyncClient::get`].
+    /// Reads a key, returning `None` if it doesn't exist. See [`AsyncClient::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         self.run(|client| client.get(key))
     }
 
-    /// As [`AsyncClient::put`].
+    /// Writes a value to a key. See [`AsyncClient::put`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Result<Receipt> {
         self.run(|client| client.put(key, value))
     }
 
-    /// As [`AsyncClient::put_copy`].
+    /// Writes a copy of a borrowed value to a key. See [`AsyncClient::put_copy`].
     pub fn put_copy(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Receipt> {
         self.run(|client| client.put_copy(key, value))
     }
 
-    /// As [`AsyncClient::delete`].
+    /// Deletes a key. See [`AsyncClient::delete`].
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt> {
         self.run(|client| client.delete(key))
     }
 
-    /// As [`AsyncClient::increment`].
+    /// Adds `by` to a counter and returns the new value. See [`AsyncClient::increment`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
         self.run(|client| client.increment(key, by))
     }
 
-    /// As [`AsyncClient::update`].
+    /// Updates a key based on its current entry, using compare-and-set. See [`AsyncClient::update`].
     pub fn update<N: Into<Next>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -130,32 +131,32 @@ impl Client {
         self.run(|client| client.update(key, decide))
     }
 
-    /// As [`AsyncClient::scan`], entry by entry.
+    /// Returns an iterator over the entries in a key range. See [`AsyncClient::scan`].
     pub fn scan(&self, keys: impl Into<Keys>) -> Iter<Entries> {
         self.iterate(self.client.scan(keys).stream())
     }
 
-    /// As [`AsyncClient::snapshot`].
+    /// Opens a point-in-time snapshot of a key range. See [`AsyncClient::snapshot`].
     pub fn snapshot(&self, keys: impl Into<Keys>) -> Result<Snapshot> {
         Ok(Snapshot { snapshot: self.run(|client| client.snapshot(keys))?, runtime: self.runtime.clone() })
     }
 
-    /// As [`AsyncClient::watch`].
+    /// Watches a key or a key range, and returns an iterator over the changes. See [`AsyncClient::watch`].
     pub fn watch(&self, keys: impl KeyOrKeys) -> Result<Iter<Watching>> {
         self.run(|client| client.watch(keys)).map(|watching| self.iterate(watching))
     }
 
-    /// As [`AsyncClient::transact`].
+    /// Runs a transaction in a single request. See [`AsyncClient::transact`].
     pub fn transact(&self, transaction: Transaction) -> Result<Committed> {
         self.run(|client| client.transact(transaction))
     }
 
-    /// As [`AsyncClient::transaction`], with a plain closure.
+    /// Runs a synchronous closure as a transaction. See [`AsyncClient::transaction`].
     pub fn transaction<T: Send>(&self, body: impl FnMut(Txn) -> Result<T> + Send) -> Result<T> {
         self.try_transaction(body)
     }
 
-    /// As [`AsyncClient::try_transaction`], with a plain closure.
+    /// Runs a synchronous closure with its own error type as a transaction. See [`AsyncClient::try_transaction`].
     pub fn try_transaction<T: Send, E: From<Error> + Send>(
         &self,
         mut body: impl FnMut(Txn) -> std::result::Result<T, E> + Send,
@@ -164,13 +165,14 @@ impl Client {
         self.run(|client| client.try_transaction(body))
     }
 
-    /// As [`AsyncClient::lock`].
+    /// Acquires a distributed lock, blocking until it is available. See [`AsyncClient::lock`].
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Result<LockGuard> {
         Ok(LockGuard { guard: self.run(|client| client.lock(name))?, runtime: self.runtime.clone() })
     }
 }
 
-/// A stream as an iterator. It dereferences to the stream, for methods such as [`Watching::token`].
+/// A blocking iterator over an async stream. It dereferences to the stream, which gives access to methods such as
+/// [`Watching::token`].
 #[derive(Debug)]
 #[must_use = "nothing is read until the iterator is"]
 pub struct Iter<S> {
@@ -194,9 +196,10 @@ impl<S> Deref for Iter<S> {
     }
 }
 
-/// The keys of a range as they were at one moment. It has the promises of the [async one](snapshot::Snapshot).
+/// A point-in-time view of a key range, with the same guarantees as the [async snapshot](snapshot::Snapshot).
 ///
-/// Dropping it closes it in the background. If the client ends right afterwards, call [`Snapshot::close`].
+/// Dropping the snapshot closes it in the background. If the client shuts down right afterwards, call
+/// [`Snapshot::close`] instead.
 #[derive(Clone, Debug)]
 #[must_use = "the snapshot is closed when it is dropped"]
 pub struct Snapshot {
@@ -205,32 +208,34 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Makes any call of the async snapshot, with all its options, and waits for its result.
+    /// Runs any call on the async snapshot, with access to all its options, and blocks until it completes.
     pub fn run<'a, Call: IntoFuture>(&'a self, call: impl FnOnce(&'a snapshot::Snapshot) -> Call) -> Call::Output {
         self.runtime.handle.block_on(async { call(&self.snapshot).await })
     }
 
-    /// As [`snapshot::Snapshot::get`].
+    /// Reads a key from the snapshot. See [`snapshot::Snapshot::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         self.run(|snapshot| snapshot.get(key))
     }
 
-    /// As [`snapshot::Snapshot::scan`], entry by entry.
+    /// Returns an iterator over the snapshot's entries in a key range. See [`snapshot::Snapshot::scan`].
     pub fn scan(&self, keys: impl Into<Keys>) -> Iter<Entries> {
         Iter { stream: Box::pin(self.snapshot.scan(keys).stream()), runtime: self.runtime.clone() }
     }
 
-    /// As [`snapshot::Snapshot::count`].
+    /// Counts the snapshot's keys in a range. See [`snapshot::Snapshot::count`].
     pub fn count(&self, keys: impl Into<Keys>) -> Result<Totals> {
         self.run(|snapshot| snapshot.count(keys))
     }
 
-    /// As [`snapshot::Snapshot::count_by`].
+    /// Counts the snapshot's keys under `prefix`, grouped by their prefix up to the next `separator`. See
+    /// [`snapshot::Snapshot::count_by`].
     pub fn count_by(&self, prefix: impl AsRef<[u8]>, separator: impl AsRef<[u8]>) -> Result<BTreeMap<Bytes, Totals>> {
         self.run(|snapshot| snapshot.count_by(prefix, separator))
     }
 
-    /// As [`snapshot::Snapshot::map_reduce`]. The closures run on the client's thread, so they must not block.
+    /// Maps the snapshot's entries in a range to values and reduces those to a single result. See
+    /// [`snapshot::Snapshot::map_reduce`]. The closures run on the client's background thread, so they must not block.
     pub fn map_reduce<T: Send + 'static>(
         &self,
         keys: impl Into<Keys>,
@@ -240,13 +245,14 @@ impl Snapshot {
         self.run(|snapshot| snapshot.map_reduce(keys, map, reduce))
     }
 
-    /// As [`snapshot::Snapshot::close`].
+    /// Closes the snapshot. See [`snapshot::Snapshot::close`].
     pub fn close(&self) -> Result<()> {
         self.run(|snapshot| snapshot.close())
     }
 }
 
-/// One run of a transaction's closure. It dereferences to the [async one](interactive::Txn), whose writes never wait.
+/// The handle for one attempt of a transaction's closure. It dereferences to the [async handle](interactive::Txn),
+/// whose write methods never block.
 #[derive(Debug)]
 pub struct Txn {
     txn: Arc<interactive::Txn>,
@@ -254,9 +260,9 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// As [`interactive::Txn::get`].
+    /// Reads a key within the transaction. See [`interactive::Txn::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
-        // The closure runs within `block_on`, which does not nest. So the background thread reads.
+        // The closure runs inside `block_on`, which can't be nested, so do the read on the background thread.
         let txn = self.txn.clone();
         let key = key.as_ref().to_vec();
         let (answer, answered) = mpsc::channel();
@@ -264,7 +270,7 @@ impl Txn {
         answered.recv().unwrap_or_else(|_| Err(Error::not_applied(ErrorKind::Internal, "the read has panicked")))
     }
 
-    /// As [`interactive::Txn::get_json`].
+    /// Reads a key within the transaction and decodes its value from JSON. See [`interactive::Txn::get_json`].
     #[cfg(feature = "json")]
     pub fn get_json<T: serde::de::DeserializeOwned>(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
         self.get(&key)?.map(|entry| super::json::decode(Some(key.as_ref()), &entry.value)).transpose()
@@ -279,9 +285,11 @@ impl Deref for Txn {
     }
 }
 
-/// A lock that is held. It dereferences to the [async guard](guard::LockGuard), for its token and for fences.
+/// A guard for a held lock. It dereferences to the [async guard](guard::LockGuard), which provides the fencing token
+/// and can fence transactions.
 ///
-/// Dropping it releases the lock in the background. If the client ends right afterwards, call [`Client::close`].
+/// Dropping the guard releases the lock in the background. If the client shuts down right afterwards, call
+/// [`Client::close`] first.
 #[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
@@ -290,7 +298,7 @@ pub struct LockGuard {
 }
 
 impl LockGuard {
-    /// As [`guard::LockGuard::release`].
+    /// Releases the lock and blocks until the release completes. See [`guard::LockGuard::release`].
     pub fn release(self) -> Result<()> {
         self.runtime.handle.block_on(self.guard.release())
     }
@@ -304,7 +312,7 @@ impl Deref for LockGuard {
     }
 }
 
-/// A Tokio runtime on a thread of its own, which ends with the last clone.
+/// A Tokio runtime on a dedicated thread. The thread exits when the last clone is dropped.
 #[derive(Clone, Debug)]
 struct Runtime {
     handle: Handle,

@@ -1,4 +1,4 @@
-//! The builder of a [`Client`]: addresses, deadlines and defaults.
+//! The builder for a [`Client`], which configures addresses, deadlines and defaults.
 
 use std::time::Duration;
 
@@ -23,18 +23,18 @@ use crate::{
     },
 };
 
-/// The greatest number of addresses that a client accepts. A longer list is refused as `Invalid`.
+/// Maximum number of addresses that a client can be configured with. A longer list is rejected with `Invalid`.
 pub const ENDPOINTS_MAX: usize = 100;
 
-/// Time for the first lookup of a name, unless a deadline is set. glibc waits 5 s for each dead name server, which would use up
-/// the default deadline.
+/// Maximum time to wait for the first DNS lookup of a name, unless the application set a deadline. glibc waits 5 s for
+/// each unresponsive name server, which would use up the default deadline.
 const RESOLVER_WAIT_MAX: Duration = Duration::from_secs(12);
 
-/// The message for an address that may hold a token, and so is not shown.
+/// The error message for an invalid address that may contain a token, and therefore must not be echoed.
 const REDACTED_ADDRESS_MESSAGE: &str =
     "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
 
-/// Configures and makes a [`Client`].
+/// A builder for configuring and creating a [`Client`].
 ///
 /// ```no_run
 /// # async fn example() -> kv_client::Result<()> {
@@ -56,7 +56,7 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Connects to a cluster with default settings. See [`ClientBuilder`] for others.
+    /// Connects to a cluster with default settings. Use [`ClientBuilder`] to change the settings.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
@@ -67,32 +67,33 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`ClientBuilder::url`] and [`ClientBuilder::connect`].
+    /// Same as [`ClientBuilder::url`] and [`ClientBuilder::connect`].
     pub async fn connect(url: impl AsRef<str>) -> Result<Self> {
         Self::builder().url(url.as_ref())?.connect().await
     }
 
-    /// Configures a client with other settings than the defaults.
+    /// Returns a builder for a client with custom settings.
     pub fn builder() -> ClientBuilder {
         ClientBuilder { settings: Settings::default(), connect_deadline: None }
     }
 }
 
 impl ClientBuilder {
-    /// The first nodes to ask, as `host:port`. A single reachable node is enough: the client learns the others from it.
+    /// Adds seed nodes to connect to, each given as `host:port`. One reachable node is enough, because the client
+    /// discovers the other nodes from it.
     pub fn endpoints<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
         self.settings.dial.endpoints.extend(endpoints.into_iter().map(Into::into));
         self
     }
 
-    /// The first nodes to ask, as `kv://host:port,host:port`. The `kv://` may be left out.
+    /// Adds seed nodes from a URL of the form `kv://host:port,host:port`. The `kv://` scheme is optional.
     ///
-    /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
-    /// names of these files, write `%26` for `&` and `%25` for `%`. `kv://user:token@host:port` gives a [token](Self::token).
-    /// `?cluster=ID` names the [cluster](Self::cluster), and `?zone=NAME` the [zone](Self::zone).
+    /// Appending `?tls=ca.pem` enables [`Tls`], and `&cert=app.pem&key=app.key` adds a client certificate. In these
+    /// file names, escape `&` as `%26` and `%` as `%25`. `kv://user:token@host:port` sets a [token](Self::token),
+    /// `?cluster=ID` sets the [cluster](Self::cluster), and `?zone=NAME` sets the [zone](Self::zone).
     ///
     /// # Errors
-    /// `Invalid` if the text is not such a list.
+    /// Fails with `Invalid` if the URL is malformed.
     pub fn url(mut self, url: &str) -> Result<Self> {
         let dial = &mut self.settings.dial;
         let (mut list, query) = url.split_once('?').map_or((url, None), |(list, query)| (list, Some(query)));
@@ -113,48 +114,52 @@ impl ClientBuilder {
         Ok(self.endpoints(parse(list)?))
     }
 
-    /// The cluster's id, as `kv status` and [`Client::cluster_id`] show it. Nodes of other clusters are then ignored. Without
-    /// it, the client refuses addresses of several clusters, but takes any cluster if that one alone answers in time.
+    /// Sets the expected cluster id, as shown by `kv status` and [`Client::cluster_id`]. Nodes of other clusters are
+    /// then ignored. Without an id, the client rejects an address list that spans several clusters, but accepts
+    /// whichever cluster is the only one to respond in time.
     pub fn cluster(mut self, cluster: ClusterId) -> Self {
         self.settings.dial.cluster = Some(cluster);
         self
     }
 
-    /// The client's zone, as its nodes name it with `--zone`; an empty text for none. Stale and bounded reads, and watches,
-    /// try the nodes of that zone first. If no node is in it, the client logs a warning and uses all nodes.
+    /// Sets the client's zone, using the name that nodes are given with `--zone`. An empty string means no zone. Stale
+    /// reads, bounded reads and watches prefer nodes in this zone. If the zone has no nodes, the client logs a warning
+    /// and uses all nodes.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.settings.dial.zone = Some(zone.into());
         self
     }
 
-    /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
-    /// address. By default a client with [`Tls`] takes the token from the variable `KV_TOKEN`.
+    /// Sets the user's access token. An empty string means no token. The token takes precedence over a client
+    /// certificate, and is only sent over TLS or to a loopback address. By default, a client with [`Tls`] reads the
+    /// token from the `KV_TOKEN` environment variable.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.settings.dial.user = None;
         self.settings.dial.token = Some(Secret(token.into()));
         self
     }
 
-    /// Encrypts all connections. The client never falls back to a connection without TLS.
+    /// Enables TLS for all connections. The client never falls back to an unencrypted connection.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.settings.dial.tls = Some(tls);
         self
     }
 
-    /// Deadline of each call that sets none; 5 s by default. It includes all retries.
+    /// Sets the default deadline for calls, which includes all retries. Defaults to 5 s.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.settings.deadline = deadline;
         self
     }
 
-    /// Time to connect to one node; 2 s by default.
+    /// Sets the timeout for connecting to a single node. Defaults to 2 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.dial.connect_timeout = timeout;
         self
     }
 
-    /// Time for [`ClientBuilder::connect`] to find the cluster; by default that of [`ClientBuilder::deadline`]. Nodes
-    /// that do not answer are asked again until then, so set a longer time for a cluster that is still starting.
+    /// Sets how long [`ClientBuilder::connect`] may take to discover the cluster. Defaults to the value of
+    /// [`ClientBuilder::deadline`]. Unresponsive nodes are retried until this deadline, so increase it if the cluster
+    /// may still be starting.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
@@ -170,36 +175,39 @@ impl ClientBuilder {
         self
     }
 
-    /// The consistency of reads that set none; linearizable by default.
+    /// Sets the default consistency for reads. Defaults to linearizable.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.settings.consistency = consistency;
         self
     }
 
-    /// The durability of plain puts and deletes that set none; by default the cluster decides. A write with a condition
-    /// or a result is always sync.
+    /// Sets the default durability for plain puts and deletes. If this is not set, the cluster's default applies.
+    /// Conditional writes and writes that return a result are always sync.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.settings.durability = Some(durability);
         self
     }
 
-    /// Answers bounded gets of the keys under a prefix from a cache in the client, of at most so many bytes. The clones of
-    /// a client share it.
+    /// Adds a client-side cache of up to `bytes_max` bytes, which serves bounded-staleness gets of keys under `prefix`.
+    /// All clones of a client share the cache.
     ///
-    /// Each call adds a cache with its own size. A key under several of the prefixes uses the cache of the longest. A second
-    /// call with the same prefix changes the size of that cache.
+    /// Each call adds a cache with its own size limit. A key that matches several prefixes uses the cache with the
+    /// longest prefix. Calling this again with the same prefix changes the size of that cache.
     ///
-    /// The promise of [`Consistency::Bounded`] stays the same. The cache follows the changes of the keys, and answers only while
-    /// it can prove that an entry is within the bound. Otherwise the get goes to the cluster. Absent keys are cached too.
+    /// The guarantee of [`Consistency::Bounded`] is unchanged. The cache tracks changes to the keys, and only serves an
+    /// entry while it can confirm that the entry is within the staleness bound. Otherwise the get is sent to the
+    /// cluster. Absent keys are cached too.
     ///
-    /// * Only [`Client::get`] and [`Client::get_many`] use it, with a bound of 100 ms or more.
-    /// * An entry counts with its key, its value and 192 bytes. The entry that was read least recently makes room.
-    /// * Each shard that is being read gets one or two requests in each third of the bound, and at least each second.
-    /// * The user needs the right to read the whole prefix. A user who loses it may get answers from the cache for as long as
-    ///   the bound, and at most for 10 s.
-    /// * Bounds near 100 ms miss often, because a request to a busy shard waits for the node's next tick.
-    /// * The requests go on for 30 rounds after the last get, and appear in the audit log.
-    /// * A write by this client drops the key's entry. A node that hangs causes misses, never older answers.
+    /// * The cache is only used by [`Client::get`] and [`Client::get_many`], and only with a bound of at least 100 ms.
+    /// * An entry's size is that of its key and value plus 192 bytes. The least recently read entry is evicted first.
+    /// * The cache polls each shard that is being read with one or two requests every third of the bound, and at least
+    ///   once a second.
+    /// * The user needs permission to read the whole prefix. A user who loses that permission may still get cache hits
+    ///   for the duration of the bound, up to a maximum of 10 s.
+    /// * Bounds close to 100 ms cause frequent misses, because a poll of a busy shard waits for the node's next tick.
+    /// * Polling continues for 30 rounds after the last get, and shows up in the audit log.
+    /// * A write by this client invalidates the key's entry. A hung node causes cache misses, but never results that
+    ///   are too stale.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
@@ -219,18 +227,21 @@ impl ClientBuilder {
         self
     }
 
-    /// Asks the given nodes for the cluster's map until one answers, and makes the client. Must be called within a
-    /// Tokio runtime, which then runs the client's connections. With the default deadline, a slow resolver gets up to 12 s
-    /// more for the given names, and as much for those of the other nodes.
+    /// Connects to the cluster and returns the client. The seed nodes are queried for the shard map until one responds.
+    /// This must be called within a Tokio runtime, which then drives the client's connections. With the default
+    /// deadline, a slow DNS resolver is allowed up to 12 s of extra time for the seed nodes' names, and the same again
+    /// for the other nodes' names.
     ///
-    /// A slow resolver delays only the first connection to a name. While the name servers fail, the client uses their
-    /// last answer. The client keeps using a given address that has answered.
+    /// A slow resolver only delays the first connection to each name. While name servers are failing, the client uses
+    /// their last response. Once a seed address has responded, the client keeps using it.
     ///
     /// # Errors
-    /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.
-    /// * `Denied` if the nodes don't accept this client, or it does not accept them.
-    /// * `Unavailable` if no node can be reached within the deadline.
-    /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
+    /// * `Invalid` if there are no addresses, an address is malformed, a [`Tls`] file is unusable, or a near-cache is
+    ///   too small to hold any entry.
+    /// * `Denied` if the nodes reject this client, or the client rejects the nodes.
+    /// * `Unavailable` if no node can be reached before the deadline.
+    /// * `WrongCluster` if the nodes belong to more than one cluster, or none of them belongs to the configured
+    ///   cluster.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
 
@@ -238,7 +249,8 @@ impl ClientBuilder {
         let began = Instant::now();
         let timeout = self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX);
 
-        // The second branch never ends. It only notes whether the resolver takes over half of the time.
+        // The second branch never completes. It only records whether DNS resolution takes more than half of the
+        // timeout.
         let mut is_resolver_slow = false;
         let found = tokio::select! {
             found = ConnectedCluster::find(&self.settings, began + timeout) => found,
@@ -248,7 +260,7 @@ impl ClientBuilder {
             } => never,
         };
 
-        // A slow resolver may have used up the deadline, so the search gets a second one once the names are resolved.
+        // A slow resolver may have used up the deadline, so retry with a fresh deadline once the names are resolved.
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
                 wait_for_dns(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
@@ -258,7 +270,8 @@ impl ClientBuilder {
         };
 
         if is_patient || began.elapsed() > self.settings.dial.connect_timeout {
-            // The first calls would spend their time on a slow resolver.
+            // Resolve the other nodes' names now, or the first calls would spend their deadlines waiting for a slow
+            // resolver.
             let addresses: Vec<_> = found
                 .cluster
                 .routing
@@ -273,25 +286,25 @@ impl ClientBuilder {
         Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })
     }
 
-    /// Makes the client at once, without asking any node, so that an application can start before its cluster. The
-    /// first call looks for the cluster, within its own deadline; if it fails, the next call looks again. Calls must be
-    /// made within a Tokio runtime.
+    /// Creates the client immediately without contacting any node, so that an application can start before its cluster
+    /// does. The first call discovers the cluster within its own deadline. If that fails, the next call tries again.
+    /// Calls must be made within a Tokio runtime.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
     /// let client = kv_client::Client::builder().url("kv://kv-0:7101,kv-1:7101")?.connect_lazy()?;
-    /// // No node was asked until here.
+    /// // No node has been contacted yet.
     /// client.put("hello", "world").await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if there is no address, or one is malformed. Until the cluster is found, calls fail with the errors of
-    /// [`ClientBuilder::connect`].
+    /// Fails with `Invalid` if there are no addresses or an address is malformed. Until the cluster is discovered,
+    /// calls can fail with the errors of [`ClientBuilder::connect`].
     pub fn connect_lazy(self) -> Result<Client> {
         self.check()?;
-        // A mistake in the certificates shows now, and not at the first call.
+        // Report invalid certificates now rather than on the first call.
         Dialer::new(&self.settings.dial)?;
         Ok(Client { backend: Backend::of_cluster(self.settings, None) })
     }
@@ -308,12 +321,12 @@ impl ClientBuilder {
     }
 }
 
-/// Waits for the resolver. Returns whether it has answered for all addresses in time, even if with an error.
+/// Resolves the addresses. Returns whether all DNS lookups completed before `until`, even if some of them failed.
 async fn wait_for_dns(addresses: &[String], until: Instant) -> bool {
     timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await.is_ok()
 }
 
-/// The addresses in `kv://host:port,host:port`.
+/// Parses and validates the addresses in a URL of the form `kv://host:port,host:port`.
 fn parse(url: &str) -> Result<Vec<String>> {
     let list = url.strip_prefix("kv://").unwrap_or(url);
     if let Some((scheme, _)) = list.split_once("://") {
@@ -326,7 +339,7 @@ fn parse(url: &str) -> Result<Vec<String>> {
         .collect()
 }
 
-/// The parameters of an address.
+/// The parsed query parameters of a connection URL.
 #[derive(Default)]
 struct Query {
     tls: Option<Tls>,
@@ -334,7 +347,8 @@ struct Query {
     zone: Option<String>,
 }
 
-/// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID&zone=NAME`. The certificate's file may hold the key too.
+/// Parses a query string of the form `tls=FILE&cert=FILE&key=FILE&cluster=ID&zone=NAME`. If `key` is omitted, the
+/// certificate file must also contain the private key.
 fn parse_query(query: &str) -> Result<Query> {
     let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
 
@@ -383,7 +397,7 @@ fn parse_query(query: &str) -> Result<Query> {
     Ok(Query { tls: Some(tls), cluster, zone })
 }
 
-/// Checks that the address is `host:port`. The host name is not resolved here, but at each connect.
+/// Checks that the address has the form `host:port`. The host name is not resolved until a connection is made.
 fn check(address: &str) -> Result<()> {
     let port = address.rsplit_once(':').filter(|(host, _)| {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));

@@ -1,4 +1,4 @@
-//! Values as the application's own types, stored as JSON.
+//! Typed access to values that are stored as JSON.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -14,11 +14,12 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A value that does not encode or decode is an `Invalid` error, and [`Error::key`] has its key. A transaction often mixes
-//! types, so it has methods of its own: [`Txn::get_json`], [`Txn::put_json`] and [`Transaction::put_json`]. Topics have
-//! [`publish_json`](crate::topics::Topic::publish_json) and [`Message::json`](crate::topics::Message::json).
+//! If a value can't be encoded or decoded, the error is `Invalid` and [`Error::key`] returns the affected key.
+//! Transactions often mix types, so they have their own methods: [`Txn::get_json`], [`Txn::put_json`] and
+//! [`Transaction::put_json`]. For topics, use [`publish_json`](crate::topics::Topic::publish_json) and
+//! [`Message::json`](crate::topics::Message::json).
 //!
-//! A stream goes on after a value that does not decode.
+//! Streams continue after a value that can't be decoded.
 
 use std::{
     any::type_name,
@@ -56,24 +57,26 @@ use crate::{
     text::shown,
 };
 
-/// An error quotes so many characters of serde's message, which may contain the whole value.
+/// Maximum number of characters of serde's message to include in an error, since the message may contain the entire
+/// value.
 const CAUSE_CHARS_MAX: usize = 200;
 
 impl Client {
-    /// This client for values of the type `T`: see [`json`](self).
+    /// Returns a typed view of this client that stores values of type `T` as JSON. See [`json`](self).
     pub fn json<T>(&self) -> Json<T> {
         Typed::of(self.clone())
     }
 }
 
-/// A client whose values are the JSON of `T`; made by [`Client::json`].
+/// A client that stores values of type `T` as JSON, returned by [`Client::json`].
 pub type Json<T> = Typed<Client, T>;
 
-/// A client, an operation or a stream whose values are the JSON of `T`. Options and promises are those of `Plain`.
+/// A wrapper around a client, operation or stream that converts its values between JSON and `T`. It has the same
+/// options and guarantees as the wrapped type `Plain`.
 #[must_use]
 pub struct Typed<Plain, T> {
     plain: Plain,
-    /// The key of an operation on one key.
+    /// The key, if the wrapped operation is on a single key. Empty otherwise.
     key: Bytes,
     values: PhantomData<fn() -> T>,
 }
@@ -101,12 +104,12 @@ impl<Plain: fmt::Debug, T> fmt::Debug for Typed<Plain, T> {
 }
 
 impl<T> Json<T> {
-    /// As [`Client::get`].
+    /// Reads a key and decodes its value from JSON. See [`Client::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Typed<Get, T> {
         Typed::on_key(self.plain.get(&key), key.as_ref())
     }
 
-    /// As [`Client::put`].
+    /// Encodes a value as JSON and writes it to a key. See [`Client::put`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: &T) -> Put
     where
         T: Serialize,
@@ -117,7 +120,8 @@ impl<T> Json<T> {
         }
     }
 
-    /// As [`Client::update`]. The closure returns the new value. A value that does not decode stays as it is.
+    /// Updates a key's JSON value using compare-and-set. The closure receives the decoded value and returns the new
+    /// one. A stored value that can't be decoded is left unchanged. See [`Client::update`].
     pub fn update<'a>(
         &self,
         key: impl AsRef<[u8]>,
@@ -130,34 +134,36 @@ impl<T> Json<T> {
         let update = self.plain.try_update(&key, move |old| {
             let old = old.map(|old| decode(Some(&name), &old.value)).transpose()?;
             let new = encode(&name, &decide(old))?;
-            // A NaN encodes and does not decode. After the write, that error could no longer say `NotApplied`.
+            // A NaN can be encoded but not decoded. Detect that before the write, while the error can still be
+            // `NotApplied`.
             decode::<T>(Some(&name), &new).map(|_| new)
         });
         Typed::on_key(update, key.as_ref())
     }
 
-    /// As [`Client::scan`].
+    /// Scans a range of keys and decodes their values from JSON. See [`Client::scan`].
     pub fn scan(&self, keys: impl Into<Keys>) -> Typed<Scan, T> {
         Typed::of(self.plain.scan(keys))
     }
 
-    /// As [`Client::scan_prefix`].
+    /// Scans the keys that start with `prefix` and decodes their values from JSON. See [`Client::scan_prefix`].
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Typed<Scan, T> {
         self.scan(Keys::prefix(prefix))
     }
 
-    /// As [`Client::watch`]. The watch goes on behind a value that does not decode.
+    /// Watches a key or a key range, decoding values from JSON. The watch continues after a value that can't be
+    /// decoded. See [`Client::watch`].
     pub fn watch(&self, keys: impl KeyOrKeys) -> Typed<Watch, T> {
         Typed::of(self.plain.watch(keys))
     }
 
-    /// As [`Client::watch_prefix`].
+    /// Watches the keys that start with `prefix`, decoding values from JSON. See [`Client::watch_prefix`].
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Typed<Watch, T> {
         self.watch(Keys::prefix(prefix))
     }
 }
 
-/// Passes options on to the plain operation.
+/// Generates builder methods that forward options to the wrapped untyped operation.
 macro_rules! options {
     ($plain:ident $(<$life:lifetime>)?: $($option:ident($($name:ident: $type:ty)?)),*) => {
         impl<T> Typed<$plain $(<$life>)?, T> {$(
@@ -199,7 +205,8 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for Typed<Update<'a>, T> {
 }
 
 impl<T> Typed<Scan, T> {
-    /// As [`Scan::stream`]. The stream goes on behind a value that does not decode.
+    /// Returns the scan's decoded entries as a stream, which continues after a value that can't be decoded. See
+    /// [`Scan::stream`].
     pub fn stream(self) -> Typed<Entries, T> {
         Typed::of(self.plain.stream())
     }
@@ -215,7 +222,7 @@ impl<T: DeserializeOwned + Send + 'static> IntoFuture for Typed<Scan, T> {
 }
 
 impl<T: DeserializeOwned> Typed<Entries, T> {
-    /// As [`Entries::next`].
+    /// Returns the scan's next entry, with its value decoded from JSON. See [`Entries::next`].
     pub async fn next(&mut self) -> Option<Result<Entry<T>>> {
         StreamExt::next(self).await
     }
@@ -239,12 +246,12 @@ impl<T: 'static> IntoFuture for Typed<Watch, T> {
 }
 
 impl<T: DeserializeOwned> Typed<Watching, T> {
-    /// As [`Watching::next`].
+    /// Returns the watch's next event, with its value decoded from JSON. See [`Watching::next`].
     pub async fn next(&mut self) -> Option<Result<Event<T>>> {
         StreamExt::next(self).await
     }
 
-    /// As [`Watching::token`].
+    /// Returns the token from which the watch can be resumed. See [`Watching::token`].
     #[must_use]
     pub fn token(&self) -> WatchToken {
         self.plain.token()
@@ -259,15 +266,15 @@ impl<T: DeserializeOwned> Stream for Typed<Watching, T> {
     }
 }
 
-/// An entry with its decoded value.
+/// A key's entry, with its value decoded from JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry<T> {
-    /// The key.
+    /// The key under which the value is stored.
     pub key: Bytes,
-    /// The value.
+    /// The value, decoded from JSON.
     pub value: T,
-    /// The revision of the write.
+    /// The revision of the write that stored this value.
     pub revision: Revision,
 }
 
@@ -281,7 +288,7 @@ impl<T: DeserializeOwned> Entry<T> {
     }
 }
 
-/// An [event](watch::Event) of a watch, with its decoded value.
+/// A watch [event](watch::Event), with its value decoded from JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the plain event documents each variant")]
@@ -310,49 +317,50 @@ impl<T: DeserializeOwned> Event<T> {
 }
 
 impl types::Entry {
-    /// Decodes the value, such as one of a [`WatchedMap`](crate::WatchedMap).
+    /// Decodes the entry's value from JSON. This is useful for entries from a [`WatchedMap`](crate::WatchedMap), for
+    /// example.
     ///
     /// # Errors
-    /// `Invalid` if it is not the JSON of a `T`.
+    /// Fails with `Invalid` if the value is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         decode(None, &self.value)
     }
 }
 
 impl KeyEntry {
-    /// Decodes the value, such as one of a scan or a watch.
+    /// Decodes the entry's value from JSON. This is useful for entries from a scan or a watch, for example.
     ///
     /// # Errors
-    /// As [`Entry::json`](types::Entry::json), with the key.
+    /// Same as [`Entry::json`](types::Entry::json), except that the error includes the key.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
         decode(Some(&self.key), &self.value)
     }
 }
 
 impl Txn {
-    /// Reads a key and decodes its value.
+    /// Reads a key within the transaction and decodes its value from JSON.
     ///
     /// # Errors
-    /// `Invalid` if it is not the JSON of a `T`; otherwise as [`Txn::get`].
+    /// Fails with `Invalid` if the value is not valid JSON for `T`. Otherwise, same as [`Txn::get`].
     pub async fn get_json<T: DeserializeOwned>(&self, key: impl AsRef<[u8]>) -> Result<Option<T>> {
         let key = key.as_ref();
         self.get(key).await?.map(|entry| decode(Some(key), &entry.value)).transpose()
     }
 
-    /// As [`Txn::put`], with the JSON of a value.
+    /// Like [`Txn::put`], but encodes the value as JSON.
     ///
     /// # Errors
-    /// `Invalid` if the value does not encode.
+    /// Fails with `Invalid` if the value can't be encoded.
     pub fn put_json(&self, key: impl AsRef<[u8]>, value: &impl Serialize) -> Result<()> {
         encode(key.as_ref(), value).map(|value| self.put(key, value))
     }
 }
 
 impl Transaction {
-    /// As [`Transaction::put`], with the JSON of a value.
+    /// Like [`Transaction::put`], but encodes the value as JSON.
     ///
     /// # Errors
-    /// `Invalid` if the value does not encode.
+    /// Fails with `Invalid` if the value can't be encoded.
     pub fn put_json(self, key: impl AsRef<[u8]>, value: &impl Serialize) -> Result<Self> {
         encode(key.as_ref(), value).map(|value| self.put(key, value))
     }

@@ -1,5 +1,5 @@
-//! The API on keys. The [`builder`] makes a [`client`], whose methods return [`operations`]. These run on the client's
-//! [`backend`], which may answer from its [`near_cache`].
+//! The key-value API. The [`builder`] creates a [`client`], whose methods return [`operations`]. Operations run on the
+//! client's [`backend`], which may serve reads from its [`near_cache`].
 
 pub(crate) mod backend;
 #[cfg(feature = "blocking")]

@@ -1,4 +1,4 @@
-//! Reasons why a change of a shard's replicas takes time.
+//! Reasons why a change to a shard's replicas has not finished yet.
 
 use std::fmt;
 
@@ -7,90 +7,92 @@ use kv_core::types::{NodeId, ShardId};
 use super::broken_links::BrokenLink;
 use crate::admin::format::{node_names, shard_names, size};
 
-/// A step of a change, or the thing that it waits for. Its text is a phrase.
+/// The current step of a cluster change, or what the change is waiting for. Displays as a short phrase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The cluster has not taken the operation yet, for this reason.
+    /// The cluster has not accepted the operation yet. The string gives the reason.
     NotTaken(String),
-    /// The cluster has not planned the change yet.
+    /// The change is queued: the cluster has not planned it yet.
     Queued,
-    /// Each other node that answers has a replica already, or takes none.
+    /// No node can take a new replica. Every other responsive node either has a replica of the shard already or doesn't
+    /// accept replicas.
     NoRoom,
-    /// The disks of these nodes have no room for the shard, or for the half that a split copies.
+    /// The candidate nodes don't have enough disk space for the shard, or for the half of it that a split has to copy.
     DisksFull {
-        /// The nodes.
+        /// The nodes that are short of disk space.
         nodes: Vec<NodeId>,
     },
-    /// The shard has no leader. These nodes of its replicas do not answer.
+    /// The shard has no leader.
     NoLeader {
-        /// The nodes.
+        /// The nodes that hold a replica of the shard and don't respond.
         silent: Vec<NodeId>,
     },
-    /// The shard's leader does not hear these nodes.
+    /// The change is waiting for unresponsive nodes, for example nodes that the shard's leader has lost contact with.
     Silent {
-        /// The nodes.
+        /// The unresponsive nodes.
         nodes: Vec<NodeId>,
     },
-    /// The nodes that are needed run, and others can't reach them.
+    /// The required nodes are running, but other nodes can't reach them.
     Unreachable {
-        /// The links that are down.
+        /// The broken network links that block the change.
         links: Vec<BrokenLink>,
     },
-    /// A node creates its replica.
+    /// A node is creating a new replica of the shard.
     Creating {
-        /// The node.
+        /// The node on which the replica is being created.
         node: NodeId,
     },
-    /// A new replica gets what the shard holds.
+    /// The shard's data is being sent to a new replica.
     Sending {
-        /// Its node.
+        /// The node that holds the new replica.
         node: NodeId,
-        /// The part of the shard's log that the replica has, in percent. `None` until the files of a snapshot are known.
+        /// Percentage of the shard's Raft log that the new replica has received, or `None` if the replica needs a
+        /// snapshot whose files are not known yet.
         percent: Option<u8>,
     },
-    /// A new replica gets the files of a snapshot.
+    /// The files of a Raft snapshot are being sent to a new replica.
     SendingFiles {
-        /// Its node.
+        /// The node that holds the new replica.
         node: NodeId,
-        /// Bytes that it has.
+        /// Number of snapshot bytes that the new replica has so far.
         sent_bytes: u64,
-        /// Bytes of all files.
+        /// Total size of the snapshot's files, in bytes.
         bytes: u64,
     },
-    /// New replicas have caught up, and get their votes.
+    /// New replicas have caught up and are being promoted to voters.
     Joining {
-        /// Their nodes.
+        /// The nodes whose replicas are being promoted.
         nodes: Vec<NodeId>,
     },
-    /// Former replicas are removed.
+    /// The shard's old replicas are being removed.
     Removing {
-        /// Their nodes.
+        /// The nodes whose replicas are being removed.
         nodes: Vec<NodeId>,
     },
     /// The shard is being split.
     Splitting {
-        /// The new shard.
+        /// The new shard that the split creates.
         into: ShardId,
-        /// Nodes that still have to copy its keys. The split waits for a majority.
+        /// Nodes that still have to copy the new shard's keys. The split waits until a quorum has copied them.
         copying: Vec<NodeId>,
     },
-    /// A leadership is handed over.
+    /// A leadership transfer is in progress.
     HandingOver {
-        /// The node that still leads.
+        /// The node that currently leads the shard.
         from: NodeId,
-        /// The node that is to lead.
+        /// The node that will become the leader.
         to: NodeId,
     },
-    /// These nodes hold no replica any more, and leave the cluster.
+    /// The nodes being removed no longer hold any replicas and are leaving the cluster.
     Leaving {
-        /// The nodes.
+        /// The nodes that are leaving the cluster.
         nodes: Vec<NodeId>,
     },
 }
 
 impl Reason {
-    /// Whether nothing can be done until something else has changed.
+    /// Returns whether the change is blocked until something else in the cluster changes.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         matches!(
@@ -104,7 +106,7 @@ impl Reason {
         )
     }
 
-    /// The reason as a phrase that fits one shard or several.
+    /// Formats the reason as a phrase that works for either one shard or several.
     fn phrase(&self) -> String {
         let are = |nodes: &[NodeId]| if nodes.len() == 1 { "is" } else { "are" };
         match self {
@@ -158,13 +160,13 @@ impl fmt::Display for Reason {
     }
 }
 
-/// A [`Reason`] with its shard. Its text is a sentence, such as "shard 7: 62 % sent to node 4".
+/// A [`Reason`] together with the shard it applies to. Displays as a sentence, such as "shard 7: 62 % sent to node 4".
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Step {
-    /// The shard; `None` if the reason is not about one.
+    /// The shard that the step applies to, or `None` if the step is not specific to a shard.
     pub shard: Option<ShardId>,
-    /// The reason.
+    /// What is currently happening, or what the change is waiting for.
     pub reason: Reason,
 }
 
@@ -178,7 +180,8 @@ pub(crate) fn percent(part: u64, whole: u64) -> u8 {
     (u128::from(part.min(whole)) * 100 / u128::from(whole.max(1))) as u8
 }
 
-/// One sentence for all steps with the same reason, such as "shards 1 and 2 wait: node 1 is silent".
+/// Formats steps as sentences. Steps with the same reason share one sentence, such as "shards 1 and 2 wait: node 1 is
+/// silent".
 pub(crate) fn sentences(steps: &[Step]) -> Vec<String> {
     let mut groups: Vec<(&Reason, Vec<ShardId>)> = Vec::new();
     for step in steps {

@@ -1,4 +1,4 @@
-//! The state of nodes, shards and replicas, as the nodes report it.
+//! The state of nodes, shards and replicas, as reported by the nodes.
 
 use std::{
     ops::Range,
@@ -8,21 +8,21 @@ use std::{
 use kv_core::types::{ClusterId, MapVersion, NodeId, Revision, ShardId};
 use kv_proto::v1;
 
-/// The state of a cluster; made by [`Client::status`](crate::Client::status).
+/// The state of a cluster, returned by [`Client::status`](crate::Client::status).
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// The version of the shard map that lists these nodes and shards.
+    /// The version of the shard map that the node and shard lists are based on.
     pub map_version: MapVersion,
-    /// All nodes of the map, ascending by id.
+    /// All nodes in the shard map, sorted by id.
     pub nodes: Vec<NodeStatus>,
-    /// All shards of the map, ascending by id; the meta shard is 0.
+    /// All shards in the shard map, sorted by id. The meta shard has id 0.
     pub shards: Vec<ShardStatus>,
 }
 
 impl ClusterStatus {
-    /// Whether every node has answered and is ready, and every shard has a leader.
+    /// Returns whether the cluster is fully available: every node responded and is ready, and every shard has a leader.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let ready = |node: &NodeStatus| node.report.as_ref().is_ok_and(|report| report.ready);
@@ -30,125 +30,131 @@ impl ClusterStatus {
     }
 }
 
-/// Details that a node reports beyond its [`NodeReport`].
+/// Details that a node reports in addition to its [`NodeReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeDetail {
-    /// The commit that its software was built from; `None` if unknown.
+    /// The Git commit that the node's binary was built from, or `None` if unknown.
     pub commit: Option<String>,
-    /// Whether all its replicas had applied all committed entries when it was asked; `None` if it does not report this.
+    /// Whether all of the node's replicas had applied all committed entries when it was queried, or `None` if not
+    /// reported.
     pub caught_up: Option<bool>,
-    /// The members that its process runs, with those that have not joined yet; `None` if it does not report this.
+    /// Number of members that run in the node's process, including any that have not joined the cluster yet, or `None`
+    /// if not reported.
     pub host_members: Option<usize>,
-    /// The open snapshots that end if it stops; `None` if it does not report this. Those of one moment may count as one.
+    /// Number of open snapshots that would be lost if the node stopped, or `None` if not reported. Snapshots of the
+    /// same point in time may count as one.
     pub snapshots: Option<usize>,
 }
 
-/// The state of a node.
+/// The status of one node in the cluster.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// Its address for clients; empty if it is not known.
+    /// The address at which clients connect to the node. Empty if unknown.
     pub address: String,
-    /// Its failure domain.
+    /// The node's zone, which is its failure domain.
     pub zone: String,
-    /// The node's own report, or the reason why there is none.
+    /// The status that the node reported, or the reason it couldn't be fetched.
     pub report: Result<NodeReport, String>,
 }
 
-/// The report of a node about itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
-    /// The version of its software.
+    /// The node's software version.
     pub version: String,
-    /// Whether it takes traffic.
+    /// Whether the node is ready to serve requests.
     pub ready: bool,
-    /// Time since it started.
+    /// Time since the node started.
     pub uptime: Duration,
-    /// Bytes of its log.
+    /// Size of the node's write-ahead log, in bytes.
     pub log_bytes: u64,
-    /// Bytes free on its disk.
+    /// Free space on the node's disk, in bytes.
     pub disk_free_bytes: u64,
-    /// Number of requests that it has accepted and not answered yet.
+    /// Number of in-flight requests that the node has accepted but not yet responded to.
     pub requests_outstanding: u64,
-    /// Blocks that it has written to its log and synced since it started; `None` if it does not report this.
+    /// Number of blocks that the node has written and fsynced to its write-ahead log since it started, or `None` if not
+    /// reported.
     pub log_syncs: Option<u64>,
-    /// Bytes of these blocks.
+    /// Number of bytes that the node has written to its write-ahead log since it started, or `None` if not reported.
     pub log_written_bytes: Option<u64>,
-    /// The resources that its process has used since it started; `None` if it does not report this.
+    /// Resource usage of the node's process since it started, or `None` if not reported.
     pub process: Option<ProcessUsage>,
 }
 
-/// Resources that a process has used since it started, summed over its threads. Nodes that share a process report the
-/// same.
+/// Resource usage of a process since it started, summed over all its threads. Nodes that share a process report the
+/// same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessUsage {
-    /// Its process id.
+    /// The operating system's id for the process.
     pub process: u64,
-    /// Its start time, in the operating system's own units. Machine, id and start time together identify a process.
+    /// The process's start time, in units specific to the operating system. The machine, process id and start time
+    /// together uniquely identify a process.
     pub started: u64,
-    /// CPU time, in user mode and in the kernel.
+    /// Total CPU time used by the process, in user and kernel mode.
     pub cpu: Duration,
-    /// Voluntary context switches of all its threads.
+    /// Number of voluntary context switches, summed over all of the process's threads.
     pub voluntary_switches: u64,
-    /// Resident memory in bytes, now.
+    /// Current resident memory of the process, in bytes.
     pub resident_bytes: u64,
 }
 
-/// The state of a shard.
+/// The status of one shard and its replicas.
 #[derive(Clone, Debug)]
 pub struct ShardStatus {
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
     /// The preferred leader: the node that should lead the shard.
     pub owner: Option<NodeId>,
-    /// The current leader: the one named by the replica with the newest term.
+    /// The shard's current leader, according to the replica with the highest term.
     pub leader: Option<NodeId>,
-    /// The newest term that any replica reports.
+    /// The highest Raft term reported by any of the shard's replicas.
     pub term: u64,
-    /// The greatest commit index that any replica reports.
+    /// The highest commit index reported by any of the shard's replicas.
     pub commit: u64,
-    /// The replicas in the shard map. That of the preferred leader comes first.
+    /// The shard's replicas as listed in the shard map, with the preferred leader first.
     pub replicas: Vec<ReplicaStatus>,
 }
 
-/// The state of a replica.
+/// The status of one replica of a shard.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
-    /// The node that holds it.
+    /// The node that holds the replica.
     pub node: NodeId,
-    /// The replica's own report; `None` if its node does not answer or does not know the replica.
+    /// The status that the replica reported, or `None` if its node didn't respond or doesn't have the replica.
     pub report: Option<ReplicaReport>,
-    /// The report of the shard's leader about this replica; `None` for the leader itself, or if no leader answers.
+    /// The replica's replication progress as reported by the shard's leader. `None` if this replica is the leader, or
+    /// if no leader responded.
     pub followed: Option<Followed>,
 }
 
-/// The progress of a follower, as its leader reports it.
+/// A follower's replication progress, as reported by its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Followed {
-    /// The last index that is known to be on the follower's disk.
+    /// The highest Raft log index known to be stored on the follower's disk.
     pub matched: u64,
-    /// Whether it has answered within an election timeout.
+    /// Whether the follower responded to the leader within the last election timeout.
     pub active: bool,
-    /// Whether the log no longer reaches back to the follower, and a snapshot is being sent to it.
+    /// Whether the follower is being sent a snapshot, because the leader's Raft log no longer has the entries it needs.
     pub snapshot: bool,
 }
 
-/// The report of a replica about itself.
+/// The status that a replica reports about itself.
 #[derive(Clone, Debug)]
 pub struct ReplicaReport {
-    /// Its role in the Raft group.
+    /// The replica's role in its Raft group.
     pub role: Role,
-    /// The last index that it has applied.
+    /// The index of the last Raft log entry that the replica applied.
     pub applied: u64,
-    /// Number of entries by which it is behind the shard's commit index.
+    /// Number of entries by which the replica's applied index trails the shard's commit index.
     pub lag: u64,
-    /// The newest revision of its state.
+    /// The latest revision in the replica's state machine.
     pub revision: Revision,
-    /// Whether it has verified its state since it started.
+    /// Whether the replica has verified the integrity of its state since it started.
     pub verified: bool,
-    /// Why it is out of service; empty if it is in service.
+    /// The reason the replica is out of service. Empty if it is in service.
     pub trouble: String,
 }
 
@@ -156,42 +162,42 @@ pub struct ReplicaReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// It leads.
+    /// The replica is the leader of its Raft group.
     Leader,
-    /// It follows, and votes.
+    /// The replica is a voting follower.
     Follower,
-    /// It follows, and has no vote.
+    /// The replica receives the Raft log but doesn't vote.
     Learner,
-    /// It campaigns for votes.
+    /// The replica is campaigning to become leader.
     Candidate,
-    /// It is out of service and takes no part in the group.
+    /// The replica is out of service and doesn't participate in its Raft group.
     Quarantined,
-    /// The node did not report a role, or one that this version of the client does not know.
+    /// The node didn't report a role, or reported one that this version of the client doesn't recognize.
     Unknown,
 }
 
-/// A node's answer, and the address at which it was asked.
+/// The result of querying one node's status, with the address that was used.
 #[derive(Debug)]
 pub(crate) struct NodeQueryResult {
-    /// The address at which it was asked; empty if none is known.
+    /// The address at which the node was queried. Empty if no address is known.
     pub(crate) address: String,
-    /// Its answer, or the reason why there is none.
+    /// The node's response, or the reason the query failed.
     pub(crate) answer: Result<NodeResponse, String>,
-    /// Whether the reason is that the caller lacks the right.
+    /// Whether the query failed because the client doesn't have the required permission.
     pub(crate) is_denied: bool,
 }
 
-/// The answer of a node.
+/// A node's response to a status query.
 #[derive(Debug)]
 pub(crate) struct NodeResponse {
     pub(crate) status: v1::StatusResponse,
-    /// The map that it knows. Only one of a founded cluster has a map.
+    /// The node's copy of the shard map. `None` if the node's cluster is not bootstrapped yet.
     pub(crate) map: Option<v1::ShardMap>,
-    /// From the question to the answer, by this machine's clock.
+    /// The time span from sending the request to receiving the response, according to the local clock.
     pub(crate) request_span: Range<SystemTime>,
 }
 
-/// A node's words about itself.
+/// Converts a node's status response to a `NodeReport`.
 pub(crate) fn report(answer: &v1::StatusResponse) -> NodeReport {
     NodeReport {
         version: answer.version.clone(),

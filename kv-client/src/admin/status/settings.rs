@@ -1,4 +1,4 @@
-//! The settings that change while a cluster runs, as its nodes tell them.
+//! Settings that can be changed while a cluster is running, as reported by its nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,21 @@ use kv_core::types::NodeId;
 use super::report::NodeResponse;
 use crate::text::shown;
 
-/// A setting; changed by [`Admin::set`](crate::admin::Admin::set).
+/// A cluster setting that can be changed at runtime with [`Admin::set`](crate::admin::Admin::set).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Setting {
-    /// Its name.
+    /// The setting's name, as passed to `kv config`.
     pub name: String,
-    /// The cluster's value; `None` if each node goes by its own.
+    /// The cluster-wide value, or `None` if each node uses its own value.
     pub value: Option<String>,
-    /// The values by which the nodes go now, as far as they tell. They follow a change within about a second.
+    /// The values currently in effect, each with the nodes that report using it. Nodes pick up a change within about a
+    /// second.
     pub in_force: BTreeMap<String, Vec<NodeId>>,
 }
 
 impl Setting {
-    /// All settings, by the node that knows the newest change.
+    /// Returns all settings, taking the cluster-wide values from the node with the newest settings version.
     pub(super) fn all(answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
         let told = answers.values().map(|answer| &answer.status);
         let newest = told.max_by_key(|status| (status.settings_version, status.settings.len()));

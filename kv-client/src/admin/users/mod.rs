@@ -1,7 +1,7 @@
-//! Users and audit events.
+//! User management and audit events.
 //!
-//! A change is sent again only while it is certain that it was not made. It may take 10 s longer than the client's deadline,
-//! because the node waits for all members to confirm it.
+//! A change is only retried if it certainly was not applied. A change can take up to 10 s longer than the client's
+//! deadline, because the node waits for all members to confirm it.
 
 pub(super) mod rights;
 
@@ -29,85 +29,86 @@ use crate::{
     net::convert,
 };
 
-/// Pause before the next node is asked.
+/// Delay before retrying a failed request on the next node.
 const NEXT_PAUSE: Duration = Duration::from_millis(200);
 
-/// A change of users that was made.
+/// The result of a successful change to the cluster's users.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Changed {
-    /// Members that have not confirmed it within 10 s. They decide as before until they hear another member.
+    /// Members that didn't confirm the change within 10 s. They keep applying the old permissions until they are in
+    /// contact with another member.
     pub unconfirmed: Vec<NodeId>,
-    /// Whether authentication is on.
+    /// Whether authentication is enabled on the cluster.
     pub is_enabled: bool,
 }
 
-/// A change that has made a token.
+/// The result of a user change that issued a new access token.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewToken {
-    /// The token. No node keeps it.
+    /// The new access token. No node stores it, so it can't be retrieved again.
     pub token: Secret,
-    /// The change.
+    /// The result of the user change that issued the token.
     pub changed: Changed,
 }
 
-/// The users of a cluster.
+/// The list of a cluster's users.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct UserList {
-    /// Whether authentication is on.
+    /// Whether authentication is enabled on the cluster.
     pub is_enabled: bool,
-    /// The users, ascending by name.
+    /// All users, sorted by name.
     pub users: Vec<User>,
-    /// Members that have not confirmed these users within a second.
+    /// Members that didn't confirm within a second that they have this version of the user list.
     pub unconfirmed: Vec<NodeId>,
 }
 
-/// A user.
+/// A user account in the cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct User {
-    /// Its name.
+    /// The user's unique name.
     pub name: String,
-    /// Its rights.
+    /// The user's permissions.
     pub rights: Rights,
-    /// Its limits.
+    /// The user's rate and connection limits.
     pub limits: Limits,
-    /// Its token from before the last rotation is valid until then.
+    /// The time until which the token from before the user's last token rotation remains valid, if any.
     pub old_token_until: Option<SystemTime>,
 }
 
-/// A change of users that was made, or an admin operation that was submitted.
+/// An audit event: a change that was made to the users, or an admin operation that was submitted.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Act {
-    /// Its number, from 1 on.
+    /// The event's sequence number, starting at 1.
     pub number: u64,
-    /// Its time, by the clock of the node that was asked.
+    /// The time of the event, according to the clock of the node that received the request.
     pub time: SystemTime,
-    /// That node.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The caller's name; empty if it had none.
+    /// The name of the user who made the request. Empty if the client was anonymous.
     pub user: String,
-    /// The caller's address.
+    /// The network address of the client that made the request.
     pub address: String,
-    /// A description for people.
+    /// A human-readable description of the event.
     pub what: String,
 }
 
 impl Admin {
-    /// Switches authentication on for good. Makes an administrator with all rights, and removes all other users but those in
-    /// `keep`.
+    /// Permanently enables authentication. Creates the user `administrator` with all permissions, and removes all other
+    /// users except those listed in `keep`.
     ///
     /// # Errors
-    /// `Invalid` if it is on already, or a member is down or does not require TLS.
+    /// Fails with `Invalid` if authentication is already enabled, or if a member is down or doesn't require TLS.
     pub async fn enable_authentication(&self, administrator: &str, keep: &[&str]) -> Result<NewToken> {
         let names = keep.iter().map(|name| (*name).to_owned()).collect();
         self.change(administrator, Change::Enable(v1::KeptUsers { names })).await
     }
 
-    /// Adds a user.
+    /// Adds a user with the given permissions, and returns the user's token.
     ///
     /// ```no_run
     /// # async fn example(admin: kv_client::admin::Admin) -> kv_client::Result<()> {
@@ -120,47 +121,49 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the name is taken or not allowed, or a prefix is empty.
+    /// Fails with `Invalid` if the name is already taken or not allowed, or if a prefix is empty.
     pub async fn add_user(&self, name: &str, rights: Rights) -> Result<NewToken> {
         self.change(name, Change::Add(rights.into_wire())).await
     }
 
-    /// Replaces the rights of a user. If it loses any, its open calls end.
+    /// Replaces a user's permissions. If the user loses any permission, their open calls are terminated.
     ///
     /// # Errors
-    /// `Invalid` if there is no such user, or no administrator would be left.
+    /// Fails with `Invalid` if the user doesn't exist, or if no administrator would remain.
     pub async fn set_rights(&self, name: &str, rights: Rights) -> Result<Changed> {
         Ok(self.change(name, Change::Rights(rights.into_wire())).await?.changed)
     }
 
-    /// Sets limits of a user.
+    /// Sets a user's rate and connection limits. Limits that are `None` are left unchanged.
     ///
     /// # Errors
-    /// `Invalid` if there is no such user.
+    /// Fails with `Invalid` if the user doesn't exist.
     pub async fn limit_user(&self, name: &str, Limits { operations, bytes, connections }: Limits) -> Result<Changed> {
         Ok(self.change(name, Change::Limits(v1::UserLimits { operations, bytes, connections })).await?.changed)
     }
 
-    /// Gives a user a new token. The present one stays valid for `overlap`, in whole seconds, and older ones no longer.
+    /// Issues a new token for a user. The current token remains valid for `overlap`, rounded down to whole seconds.
+    /// Older tokens that are still valid expire no later than that.
     ///
     /// # Errors
-    /// `Invalid` if there is no such user, four old tokens are still valid, or the overlap is longer than a year.
+    /// Fails with `Invalid` if the user doesn't exist, if four old tokens are still valid, or if `overlap` is longer
+    /// than a year.
     pub async fn rotate_token(&self, name: &str, overlap: Duration) -> Result<NewToken> {
         self.change(name, Change::Rotate(overlap.as_secs())).await
     }
 
-    /// Removes a user, and ends its open calls.
+    /// Removes a user and terminates their open calls.
     ///
     /// # Errors
-    /// `Invalid` if there is no such user, or it is the last administrator.
+    /// Fails with `Invalid` if the user doesn't exist or is the last administrator.
     pub async fn revoke_user(&self, name: &str) -> Result<Changed> {
         Ok(self.change(name, Change::Revoke(true)).await?.changed)
     }
 
-    /// All users.
+    /// Returns all users of the cluster.
     ///
     /// # Errors
-    /// `Invalid` if the cluster does not require TLS.
+    /// Fails with `Invalid` if the cluster doesn't require TLS.
     pub async fn users(&self) -> Result<UserList> {
         let list = self
             .ask(v1::ListUsersRequest {}, false, |mut node, request| async move { node.list_users(request).await })
@@ -178,10 +181,10 @@ impl Admin {
         Ok(UserList { is_enabled: list.enabled, users: users.collect(), unconfirmed })
     }
 
-    /// The last 2,048 audit events, the oldest first.
+    /// Returns the last 2,048 audit events, oldest first.
     ///
     /// # Errors
-    /// `Invalid` if the cluster does not require TLS.
+    /// Fails with `Invalid` if the cluster doesn't require TLS.
     pub async fn acts(&self) -> Result<Vec<Act>> {
         let list = self
             .ask(v1::ListActsRequest {}, false, |mut node, request| async move { node.list_acts(request).await })
@@ -197,7 +200,7 @@ impl Admin {
         Ok(list.acts.into_iter().map(act).collect())
     }
 
-    /// The token is empty if the change makes none.
+    /// Applies a change to the user `name`. The returned token is empty if the change doesn't issue one.
     pub(crate) async fn change(&self, name: &str, change: Change) -> Result<NewToken> {
         let message = v1::ChangeUserRequest { name: name.to_owned(), change: Some(change) };
         let made = self.ask(message, true, |mut node, request| async move { node.change_user(request).await }).await?;
@@ -205,7 +208,8 @@ impl Admin {
         Ok(NewToken { token: Secret(made.token), changed: Changed { unconfirmed, is_enabled: made.enabled } })
     }
 
-    /// Asks one node after the other.
+    /// Sends a request to each node in turn, until it succeeds, fails with a non-retryable error, or the deadline
+    /// expires. `changes` says whether the request modifies the users.
     async fn ask<M: Clone, A, F: Future<Output = std::result::Result<Response<A>, Status>>>(
         &self,
         message: M,
@@ -216,7 +220,8 @@ impl Admin {
         let cluster = self.backend.cluster(Instant::now() + patience).await?;
         let nodes = match fetch_cluster_detail(cluster).await {
             Ok(detail) => nodes_to_ask(&detail.status),
-            // The denial of the call itself names the right that it needs.
+            // The status query may have been denied. Send the request anyway: if it is denied too, that error names the
+            // required permission.
             Err(_) => cluster.routing.members().into_iter().collect(),
         };
 
@@ -228,7 +233,7 @@ impl Admin {
             let wait = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if changes { wait + CONFIRM_WAIT } else { wait });
 
-            // Only a change can have an unknown outcome: a failed read has applied nothing.
+            // Only a change can have an unknown outcome. A failed read never applies anything.
             let error = match cluster.dialer.channel(&address).await {
                 Ok(channel) => match call(AccessClient::new(channel), request).await {
                     Ok(answer) => return Ok(answer.into_inner()),
@@ -252,7 +257,8 @@ impl Admin {
     }
 }
 
-/// The error of a call that only versions with TLS know.
+/// Converts the gRPC status of a failed call to an error. Use this for calls that only exist in versions with TLS
+/// support.
 pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     match status.code() {
         Code::Unimplemented => {
@@ -263,8 +269,8 @@ pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
     }
 }
 
-/// The nodes that answer. A node that is cut off from the others would keep a call until its deadline, so the leader of the
-/// meta shard comes first.
+/// Returns the nodes that responded to the status query, with the meta shard's leader first. The order matters because
+/// a node that is partitioned from its peers would hold a request until the deadline.
 pub(super) fn nodes_to_ask(status: &ClusterStatus) -> Vec<NodeId> {
     let leader = status.shards.iter().find(|shard| shard.shard == META_SHARD).and_then(|meta| meta.leader);
     let mut nodes: Vec<_> = status.nodes.iter().filter(|node| node.report.is_ok()).map(|node| node.node).collect();

@@ -1,11 +1,11 @@
-//! The rights and the limits of a user.
+//! User permissions and limits.
 
 use std::fmt;
 
 use bytes::Bytes;
 use kv_proto::v1;
 
-/// The rights of a user. The default is none, and a user needs at least one.
+/// A user's permissions. The default grants nothing, and a user needs at least one permission.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]
@@ -14,26 +14,26 @@ pub struct Rights {
     pub read: Vec<Bytes>,
     /// Prefixes of the keys that the user may read and write.
     pub write: Vec<Bytes>,
-    /// The user may read all keys.
+    /// Whether the user may read all keys.
     pub read_all: bool,
-    /// The user may read and write all keys.
+    /// Whether the user may read and write all keys.
     pub write_all: bool,
-    /// The user may see the status and the metrics.
+    /// Whether the user may view the cluster's status and metrics.
     pub monitor: bool,
-    /// The user may also change the cluster and its users.
+    /// Whether the user may change the cluster and its users. This includes the `monitor` permission.
     pub admin: bool,
-    /// The user may take backups.
+    /// Whether the user may take backups.
     pub backup: bool,
 }
 
 impl Rights {
-    /// Allows reading the keys with this prefix. The cluster refuses an empty one.
+    /// Allows reading keys that start with `prefix`. The cluster rejects an empty prefix.
     pub fn read(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.read.push(Bytes::copy_from_slice(prefix.as_ref()));
         self
     }
 
-    /// Allows reading and writing the keys with this prefix. The cluster refuses an empty one.
+    /// Allows reading and writing keys that start with `prefix`. The cluster rejects an empty prefix.
     pub fn write(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.write.push(Bytes::copy_from_slice(prefix.as_ref()));
         self
@@ -49,17 +49,18 @@ impl Rights {
         Self { write_all: true, ..self }
     }
 
-    /// Allows the status and the metrics.
+    /// Allows viewing the cluster's status and metrics.
     pub fn monitor(self) -> Self {
         Self { monitor: true, ..self }
     }
 
-    /// Allows changing the cluster and its users, and includes [`monitor`](Self::monitor()). It gives no right to keys.
+    /// Allows changing the cluster and its users, and includes [`monitor`](Self::monitor()). This doesn't grant access
+    /// to any keys.
     pub fn admin(self) -> Self {
         Self { admin: true, ..self }
     }
 
-    /// Allows taking backups, which hold all keys and all users.
+    /// Allows taking backups, which contain all keys and all users.
     pub fn backup(self) -> Self {
         Self { backup: true, ..self }
     }
@@ -76,7 +77,7 @@ impl Rights {
     }
 }
 
-/// The words of the audit.
+/// Formats the permissions as they appear in audit events.
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let prefixes = |some: &[Bytes], all| if all { vec![Bytes::new()] } else { some.to_vec() };
@@ -86,13 +87,14 @@ impl fmt::Display for Rights {
     }
 }
 
-/// The limits of a user at each node. 0 is no limit. A change leaves those as they are that are `None`.
+/// A user's rate and connection limits, which each node enforces separately. A value of 0 means unlimited. When
+/// changing limits, fields that are `None` are left unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations in a second.
+    /// Maximum number of operations per second.
     pub operations: Option<u32>,
-    /// Bytes of keys and values in a second, in both directions.
+    /// Maximum number of key and value bytes per second, counting both directions.
     pub bytes: Option<u32>,
-    /// Open connections.
+    /// Maximum number of open connections.
     pub connections: Option<u32>,
 }

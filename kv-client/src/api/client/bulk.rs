@@ -1,4 +1,4 @@
-//! The methods of the client that work through a whole range: snapshots, counts, parallel scans, and deletions.
+//! Client methods that process a whole key range: snapshots, counts, parallel scans and prefix deletes.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,12 @@ use crate::{
 };
 
 impl Client {
-    /// Opens a [`Snapshot`](crate::Snapshot): the keys of a range as they are at one moment during this call. It has
-    /// every write that was acknowledged before the call, and each transaction completely or not at all.
+    /// Opens a [`Snapshot`](crate::Snapshot): a view of a key range at a single point in time during this call. The
+    /// snapshot includes every write that was acknowledged before the call, and includes each transaction either
+    /// completely or not at all.
     ///
-    /// The opening pauses the writes of all shards for about one round trip between the nodes. A range within one hash
-    /// tag usually needs no pause.
+    /// Opening a snapshot pauses writes on all shards for about one round trip between the nodes. A range within a
+    /// single hash tag usually needs no pause.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -34,14 +35,15 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Overloaded` if too many snapshots are open. Below level 5 the error is `Invalid`, or `Unsupported` from a node
-    /// of an older release. Otherwise as [`Client::scan`].
+    /// Fails with `Overloaded` if too many snapshots are open. If the cluster is below level 5, fails with `Invalid`,
+    /// or with `Unsupported` from a node running an older release. Otherwise, same as [`Client::scan`].
     pub fn snapshot(&self, keys: impl Into<Keys>) -> OpenSnapshot {
         OpenSnapshot::new(self.backend.clone(), keys.into())
     }
 
-    /// Counts the keys of a range and their bytes, and adds up the counters among them. The shards read the entries and
-    /// send only totals. Like a [scan](Client::scan), a count is no [snapshot](Client::snapshot).
+    /// Counts the keys in a range and their size in bytes, and sums the values of those that are counters. The shards
+    /// read the entries and return only totals. Like a [scan](Client::scan), a count doesn't read from a
+    /// [snapshot](Client::snapshot).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -54,17 +56,17 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::scan`]. A shard that does not answer is an error, never a lower count.
+    /// Same as [`Client::scan`]. An unavailable shard causes an error, never an undercount.
     pub fn count<'a>(&self, keys: impl Into<Keys>) -> Count<'a> {
         Count::whole(self.backend.clone(), keys.into())
     }
 
-    /// [Counts](Client::count) the keys of a prefix for each prefix of the next level, which ends with the next
-    /// `separator`. Keys without a further separator count under `prefix` itself.
+    /// [Counts](Client::count) the keys under `prefix`, grouped by their longer prefix up to and including the next
+    /// `separator`. Keys that contain no more separators are counted under `prefix` itself.
     ///
     /// # Errors
-    /// `Invalid` unless the separator has 1 to 16 bytes, or if the result would pass 64 MiB, with 128 bytes for each
-    /// prefix beside its own. Otherwise as [`Client::count`].
+    /// Fails with `Invalid` if the separator is not 1 to 16 bytes long, or if the result would exceed 64 MiB, counting
+    /// each group as the length of its prefix plus 128 bytes. Otherwise, same as [`Client::count`].
     pub fn count_by<'a>(
         &self,
         prefix: impl AsRef<[u8]>,
@@ -73,23 +75,28 @@ impl Client {
         Count::grouped(self.backend.clone(), prefix.as_ref(), separator.as_ref())
     }
 
-    /// Cuts a range into partitions, one for each shard that may have its keys, as far as the client knows the shards.
-    /// Each key of the range is in exactly one. Partitions of different calls may overlap: cut once, and hand them out.
+    /// Splits a key range into partitions that can be scanned in parallel, one for each shard that may hold keys in the
+    /// range according to the client's shard map. Every key in the range belongs to exactly one partition. Partitions
+    /// from different calls may overlap, so call this once and distribute the results.
     ///
     /// # Errors
-    /// `Invalid` if a bound is too long; those of [`Client::connect`] if the client has not found its cluster yet.
+    /// Fails with `Invalid` if a range bound is too long. If the client has not discovered its cluster yet, this can
+    /// also fail with the errors of [`Client::connect`].
     pub async fn partitions(&self, keys: impl Into<Keys>) -> Result<Vec<Partition>> {
         scan::partitions(&self.backend, keys.into(), None).await
     }
 
-    /// Reads the keys of a partition in byte order. Otherwise the same as [`Client::scan`].
+    /// Scans the keys of a single partition in byte order. See [`Client::scan`] for details.
     pub fn scan_partition(&self, partition: &Partition) -> Scan {
         Scan::of_partition(self.backend.clone(), partition)
     }
 
-    /// Maps each entry of a range to a value, and reduces these to one; `None` if there are no entries. Each
-    /// [partition](Client::partitions) runs in a task of this process, so `reduce` must not depend on order or grouping.
-    /// A partition that fails goes on behind its last key: `map` sees no key twice.
+    /// Maps each entry in a range to a value, and reduces the values to a single result. Returns `None` if the range
+    /// has no entries.
+    ///
+    /// Each [partition](Client::partitions) is processed by a separate task in this process, so `reduce` must be
+    /// commutative and associative. If a partition's scan fails, it resumes after its last key, so `map` is never
+    /// called twice for the same key.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -101,10 +108,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::scan`]. A failure that may pass ends the call only when a partition meets three in a row.
+    /// Same as [`Client::scan`]. Transient errors only fail the call if a partition hits three in a row.
     ///
     /// # Panics
-    /// If `map` or `reduce` does.
+    /// Panics if `map` or `reduce` panics.
     pub fn map_reduce<T: Send + 'static>(
         &self,
         keys: impl Into<Keys>,
@@ -114,12 +121,13 @@ impl Client {
         MapReduce::new(self.backend.clone(), keys.into(), Box::new(map), Box::new(reduce))
     }
 
-    /// Deletes the keys that begin with these bytes, and returns their number. It is not atomic: each key gets a sync
-    /// delete of its own, with the client's deadline. A key that is written meanwhile may stay.
+    /// Deletes all keys that start with `prefix`, and returns how many were deleted. This is not atomic: each key is
+    /// removed by a separate sync delete with the client's deadline. A key that is written concurrently may survive.
     ///
     /// # Errors
-    /// `Invalid` if the prefix is empty, unless [that is meant](DeletePrefix::allow_all_keys). Otherwise the first error
-    /// of the scan or of a delete. Its outcome is `NotApplied` only if no key was deleted. The same call deletes the rest.
+    /// Fails with `Invalid` if the prefix is empty, unless that is [explicitly allowed](DeletePrefix::allow_all_keys).
+    /// Otherwise, returns the first error from the scan or from a delete. The error's outcome is `NotApplied` only if
+    /// no key was deleted. Retry the call to delete the remaining keys.
     pub fn delete_prefix<'a>(&self, prefix: impl AsRef<[u8]>) -> DeletePrefix<'a> {
         DeletePrefix::new(self.backend.clone(), prefix.as_ref())
     }

@@ -1,6 +1,6 @@
-//! The client that an application holds. Each method only makes the builder of an [operation](super::operations).
+//! The client that applications use. Each method only creates the builder for an [operation](super::operations).
 //!
-//! This file has the operations on single keys, and [`multi_key`] those on several.
+//! This file contains the single-key operations, and [`multi_key`] contains the multi-key operations.
 
 mod bulk;
 mod multi_key;
@@ -26,44 +26,46 @@ use crate::model::{
     value::IntoValue,
 };
 
-/// A client of one cluster. It is cheap to clone, can be used from many tasks at once, and is closed when its last
-/// clone is dropped.
+/// A client for one cluster. It is cheap to clone, can be used from many tasks concurrently, and is closed when its
+/// last clone is dropped.
 ///
-/// Each operation goes to the node that leads the key's shard, over one connection per node. Operations of concurrent
-/// callers are joined into batches automatically, so many callers at once are faster than one after another. Every call
-/// has a deadline, and is retried within it: a caller sees the failure of a node as latency.
+/// Each operation is sent to the leader of the key's shard, over a single connection per node. Concurrent operations
+/// are batched automatically, so they achieve higher throughput than sequential ones. Every call has a deadline and is
+/// retried until that deadline, so a node failure shows up as extra latency.
 ///
-/// One caller's deadline does not affect other callers. An idle client keeps one connection, to learn of new nodes. On
-/// a runtime with one thread, the client paces its writes into larger batches, which saves the servers 10 to 20 % of
+/// One caller's deadline doesn't affect other callers. An idle client keeps one connection open to discover new nodes.
+/// On a single-threaded runtime, the client paces its writes into larger batches, which saves the servers 10 to 20 % of
 /// their CPU.
 ///
-/// After a cluster is restored from copies of its directories, the client takes the older map once most nodes have
-/// reported that map for a second. It then opens new sessions, and empties its near-caches. Writes that were under way
-/// fail with `SessionExpired` and an unknown outcome. If the restore has skipped `kv-server recover`, two holders of a
-/// lock can get the same fencing token. The client tells them apart by the lock's value, so keep that value unique.
+/// After a cluster is restored from copies of its data directories, the client accepts the older shard map once most
+/// nodes have reported that map for a second. It then opens new sessions and clears its near-caches. In-flight writes
+/// fail with `SessionExpired` and an unknown outcome. If the restore skipped `kv-server recover`, two holders of a lock
+/// can get the same fencing token. The client distinguishes them by the lock's value, so keep that value unique.
 ///
 /// # Runtimes
-/// The connections run in the Tokio runtime that has connected. If it ends or stops running, they move to the runtime of
-/// a later call. Locks, snapshots and watched maps are not kept up beyond the end of their runtime.
+/// Connections run on the Tokio runtime in which the client connected. If that runtime shuts down or stops running,
+/// they move to the runtime of a later call. Locks, snapshots and watched maps are no longer maintained after their
+/// runtime shuts down.
 ///
 /// # Dropping a future
-/// After its first poll, a request and its retries go on even if the future is not polled.
+/// Once a future has been polled, its request and retries continue even if it is not polled again.
 ///
-/// A call ends when its future is dropped. That is harmless for a read. A write may already have been sent: it then
-/// happens once or not at all, and the client does not report which.
+/// Dropping the future cancels the call. This is harmless for a read. A write may already have been sent, in which case
+/// it is applied either once or not at all, and the client doesn't report which.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) backend: Backend,
 }
 
 impl Client {
-    /// A client whose calls a node runs, with this default deadline.
-    #[doc(hidden)] // For the server.
+    /// Creates a client whose calls are executed by a node in the same process, with `deadline` as the default
+    /// deadline.
+    #[doc(hidden)] // Used by kv-server.
     pub fn relayed(relay: impl super::backend::Relay + 'static, deadline: Duration) -> Self {
         Self { backend: Backend::relayed(relay, deadline) }
     }
 
-    /// Reads a key. Returns `None` if the key is absent.
+    /// Reads a key. Returns `None` if the key doesn't exist.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -74,22 +76,22 @@ impl Client {
     ///
     /// let entry = client.get("hello").await?.expect("it is there");
     /// assert_eq!(entry.value, "world");
-    /// // Any replica may answer, if the answer is at most a second old.
+    /// // Any replica may serve this read, provided that the result is at most a second out of date.
     /// let entry = client.get("hello").consistency(Consistency::Bounded(Duration::from_secs(1))).await?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the key is empty or too long; otherwise see [`ErrorKind`](crate::ErrorKind). The outcome of a read
-    /// is always `NotApplied`.
+    /// Fails with `Invalid` if the key is empty or too long. See [`ErrorKind`](crate::ErrorKind) for other errors. The
+    /// outcome of a failed read is always `NotApplied`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         Get::new(self.backend.clone(), key.as_ref())
     }
 
-    /// Writes a key.
+    /// Writes a value to a key.
     ///
-    /// The value is converted to [`Bytes`], without a copy for a `String`, a `Vec<u8>`, a `&'static str` or `Bytes`.
-    /// For borrowed text or bytes, as in `put(key, &string)`, use [`Client::put_copy`].
+    /// The value is converted to [`Bytes`], which doesn't copy a `String`, `Vec<u8>`, `&'static str` or `Bytes`. For a
+    /// borrowed string or byte slice, as in `put(key, &string)`, use [`Client::put_copy`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -103,14 +105,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the key or the value is out of bounds, or if the options exclude each other; `Conflict` if a
-    /// condition did not hold; otherwise see [`ErrorKind`](crate::ErrorKind). The write happens at most once;
-    /// [`Error::outcome`] says whether it may have happened.
+    /// Fails with `Invalid` if the key or value is outside the size limits or the options are incompatible, and with
+    /// `Conflict` if a condition is not met. See [`ErrorKind`](crate::ErrorKind) for other errors. The write is applied
+    /// at most once, and [`Error::outcome`] indicates whether it may have been applied.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Put {
         Put::new(self.backend.clone(), key.as_ref(), value.into())
     }
 
-    /// Writes a key with a copy of the value, which may be borrowed. Otherwise the same as [`Client::put`].
+    /// Like [`Client::put`], but copies the value, so that it can be borrowed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -122,21 +124,23 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub fn put_copy(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Put {
         self.put(key, Bytes::copy_from_slice(value.as_ref()))
     }
 
-    /// Changes a key depending on its current entry, by compare-and-set. The closure gets the entry, or `None` if the
-    /// key is absent, and returns the new value. If another writer changes the key in between, the closure runs again
-    /// with the new entry, until the deadline, so no other writer's change is lost. The closure may run several times
-    /// and should have no side effects. Returns the entry that the key holds afterwards.
+    /// Updates a key based on its current entry, using compare-and-set, and returns the resulting entry.
     ///
-    /// The closure returns any value that [`Client::put`] takes, or a [`Next`], which can also delete the key or keep
-    /// it as it is. For a closure that can fail, use [`Client::try_update`]. If the closure panics, nothing is written.
+    /// The closure receives the current entry, or `None` if the key doesn't exist, and returns the new value. If
+    /// another writer changes the key in the meantime, the update is retried with the new entry until the deadline, so
+    /// no concurrent change is lost. The closure may therefore run several times and should have no side effects.
     ///
-    /// The new value makes a key with a deadline permanent, as a put does. [`Update::keep_ttl`] keeps the deadline, and
-    /// [`Update::ttl`] sets a new one.
+    /// The closure can return any value that [`Client::put`] accepts, or a [`Next`], which can also delete the key or
+    /// leave it unchanged. For a closure that can fail, use [`Client::try_update`]. If the closure panics, nothing is
+    /// written.
+    ///
+    /// Like a put, writing a new value removes the key's TTL. Use [`Update::keep_ttl`] to keep the current expiry time,
+    /// or [`Update::ttl`] to set a new one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -158,8 +162,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`Client::get`] and [`Client::put`], except `Conflict`. If other writers win every time until the
-    /// deadline, the error is `Timeout`, and this call has not changed the key.
+    /// Same as [`Client::get`] and [`Client::put`], except that this never fails with `Conflict`. If every attempt
+    /// loses to another writer until the deadline, the call fails with `Timeout` and has not changed the key.
     pub fn update<'a, N: Into<Next>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -168,8 +172,8 @@ impl Client {
         Update::new(self.backend.clone(), key.as_ref(), Box::new(move |held| Ok(decide(held).into())))
     }
 
-    /// The same as [`Client::update`], with a closure that can fail. Its error ends the update, and nothing is written.
-    /// Errors of the client are converted to the closure's error type, as by `?`.
+    /// Like [`Client::update`], but with a closure that can fail. An error from the closure aborts the update without
+    /// writing anything. Client errors are converted to the closure's error type, as with `?`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -186,7 +190,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// That of the closure, and those of [`Client::update`].
+    /// Returns the closure's error, or any error of [`Client::update`].
     pub fn try_update<'a, N: Into<Next>, E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -195,16 +199,16 @@ impl Client {
         Update::new(self.backend.clone(), key.as_ref(), Box::new(move |held| decide(held).map(Into::into)))
     }
 
-    /// Deletes a key. Deleting an absent key succeeds, changes nothing, and returns revision 0.
+    /// Deletes a key. Deleting a key that doesn't exist succeeds without changing anything, and returns revision 0.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Same as [`Client::put`].
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
         Delete::new(self.backend.clone(), key.as_ref())
     }
 
-    /// Reads many keys at once. The results are in the order of the keys. Each key is read separately, so together they
-    /// are not a [snapshot](Client::snapshot).
+    /// Reads multiple keys concurrently, and returns the results in the same order as the keys. Each key is read
+    /// separately, so the results don't form a consistent [snapshot](Client::snapshot).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -218,7 +222,7 @@ impl Client {
         GetMany::new(self.backend.clone(), keys)
     }
 
-    /// Waits until an async write is durable or lost, and says which.
+    /// Waits until an async write is either durable or lost, and returns the outcome.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -233,12 +237,12 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Same as [`Client::get`].
     pub fn wait_durable(&self, token: Token) -> WaitDurable {
         WaitDurable::new(self.backend.clone(), token)
     }
 
-    /// Reads a key with the time that it has left. Returns `None` if the key is absent.
+    /// Reads a key along with its remaining time to live. Returns `None` if the key doesn't exist.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -253,31 +257,32 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Same as [`Client::get`].
     pub fn ttl(&self, key: impl AsRef<[u8]>) -> GetTtl {
         GetTtl::new(self.backend.clone(), key.as_ref())
     }
 
-    /// Gives a key a new time to live, counted from now. Its value and its revision stay, so watches are not told. The
-    /// write is always sync.
+    /// Sets a new time to live on a key, counted from now. The key's value and revision don't change, so watches are
+    /// not notified. The write is always sync.
     ///
     /// # Errors
-    /// `Conflict` if the key is absent; otherwise as [`Client::put`].
+    /// Fails with `Conflict` if the key doesn't exist. Otherwise, same as [`Client::put`].
     pub fn renew(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Renew {
         Renew::new(self.backend.clone(), key.as_ref(), Some(ttl))
     }
 
-    /// Removes a key's deadline, so that it lives for ever. Its value and its revision stay, so watches are not told. The write
-    /// is always sync. The cluster must have level 3.
+    /// Removes a key's time to live, so that it never expires. The key's value and revision don't change, so watches
+    /// are not notified. The write is always sync. Requires cluster level 3 or higher.
     ///
     /// # Errors
-    /// As [`Client::renew`].
+    /// Same as [`Client::renew`].
     pub fn remove_ttl(&self, key: impl AsRef<[u8]>) -> Renew {
         Renew::new(self.backend.clone(), key.as_ref(), None)
     }
 
-    /// Adds to the number that a key holds, and returns the sum. A number is the shortest decimal text of an `i64`, and an
-    /// absent key counts as 0. The key keeps its time to live. The write is always sync.
+    /// Adds `by` to the counter stored at a key, and returns the new value. A counter is stored as the shortest decimal
+    /// representation of an `i64`, and a missing key counts as 0. The key keeps its time to live. The write is always
+    /// sync.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -289,17 +294,17 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the value is no number, or the sum overflows; the key is unchanged then. Otherwise as
-    /// [`Client::put`].
+    /// Fails with `Invalid`, leaving the key unchanged, if the value is not a number or the sum overflows. Otherwise,
+    /// same as [`Client::put`].
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Increment {
         Increment::new(self.backend.clone(), key.as_ref(), by)
     }
 
-    /// Waits for the releases that dropped lock guards and consumers have begun in the background, also those of clones.
-    /// Call it before the program ends, or the next run must wait until these locks and jobs time out.
+    /// Waits for the background releases started by dropped lock guards and consumers, including those of this client's
+    /// clones. Call this before the program exits, or its next run has to wait for those locks and jobs to time out.
     ///
-    /// Guards and consumers that still exist keep what they hold. The client stays usable, and its connections close with
-    /// its last clone.
+    /// Guards and consumers that are still alive keep their locks and messages. The client remains usable, and its
+    /// connections are closed when its last clone is dropped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -311,34 +316,37 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// That of a release that has failed in the last 30 s; `Timeout` after the client's deadline.
+    /// Returns the error of a release that failed in the last 30 s, or `Timeout` if the releases don't finish within
+    /// the client's deadline.
     pub async fn close(&self) -> Result<()> {
         self.backend.releases().finish(self.backend.call_deadline(None)).await
     }
 
-    /// The id of the cluster, for [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).
+    /// Returns the cluster's id, which can be passed to [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).
     ///
     /// # Errors
-    /// As [`Client::status`].
+    /// Same as [`Client::status`].
     pub async fn cluster_id(&self) -> Result<ClusterId> {
         Ok(self.backend.cluster(self.backend.call_deadline(None)).await?.routing.cluster())
     }
 
-    /// The counts and the size of the [near-caches](crate::ClientBuilder::near_cache), added up. All are 0 for a client without one.
+    /// Returns the counters and sizes of the client's [near-caches](crate::ClientBuilder::near_cache), summed over all
+    /// caches. All values are 0 if the client has no near-cache.
     #[must_use]
     pub fn near_cache_statistics(&self) -> NearCacheStatistics {
         self.backend.near_caches().map(NearCaches::statistics).unwrap_or_default()
     }
 
-    /// A warning if the client has found its cluster, and no node is in the client's [zone](crate::ClientBuilder::zone).
-    #[doc(hidden)] // For `kv`, which has no log.
+    /// Returns a warning if the client has discovered its cluster and none of the nodes is in the client's
+    /// [zone](crate::ClientBuilder::zone).
+    #[doc(hidden)] // Used by the `kv` command, which doesn't display log messages.
     #[must_use]
     pub fn zone_warning(&self) -> Option<String> {
         self.backend.found()?.cluster.routing.router().zone_warning()
     }
 
-    /// The cluster's level, by the client's map.
-    #[doc(hidden)] // For the server.
+    /// Returns the cluster's feature level, according to the client's shard map.
+    #[doc(hidden)] // Used by kv-server.
     pub async fn level(&self) -> Result<kv_core::level::Level> {
         self.backend.level().await
     }

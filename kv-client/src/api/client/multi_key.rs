@@ -1,4 +1,4 @@
-//! The methods of the client for ranges of keys, transactions and locks.
+//! Client methods for key ranges, transactions and locks.
 
 use futures_util::FutureExt;
 
@@ -20,13 +20,14 @@ use crate::{
 };
 
 impl Client {
-    /// Reads a range of keys in byte order. `.await` collects all entries; [`Scan::stream`] gives them one by one, in
-    /// bounded memory.
+    /// Scans a range of keys in byte order. Awaiting the scan collects all entries, while [`Scan::stream`] yields them
+    /// one at a time using bounded memory.
     ///
-    /// A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the scan, but
-    /// not all at the same moment: for that, scan a [snapshot](Client::snapshot).
+    /// A key that exists for the whole duration of the scan is returned exactly once. Each entry was current at some
+    /// point during the scan, but not necessarily at the same point as the others. For a consistent view, scan a
+    /// [snapshot](Client::snapshot).
     ///
-    /// A range within one hash tag asks one shard, and every other range asks all.
+    /// A range within a single hash tag is read from one shard. Any other range is read from all shards.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -45,22 +46,23 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::get`]. A shard that does not answer is an error, never a shorter scan. To go on after an error, scan
-    /// again [after](Scan::after) the last key that came.
+    /// Same as [`Client::get`]. An unavailable shard causes an error, never a truncated result. To resume after an
+    /// error, start a new scan [after](Scan::after) the last key received.
     pub fn scan(&self, keys: impl Into<Keys>) -> Scan {
         Scan::new(self.backend.clone(), keys.into())
     }
 
-    /// Reads the keys that begin with these bytes. Otherwise the same as [`Client::scan`].
+    /// Scans the keys that start with `prefix`. See [`Client::scan`] for details.
     pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
         self.scan(Keys::prefix(prefix))
     }
 
-    /// Follows the changes of one key, or of a range. `.await` returns once the watch has started: every later change will come.
+    /// Watches a key or a key range for changes. Awaiting the result returns once the watch is established, and every
+    /// later change is then delivered.
     ///
-    /// Each change of a key comes once and in order, also over failures of nodes, moves and splits. Changes of different
-    /// shards are not ordered against each other. If the cluster no longer has the changes that the watch needs,
-    /// [`Event::HistoryLost`](crate::Event::HistoryLost) says so.
+    /// Changes to a key are delivered exactly once and in order, even across node failures, replica moves and shard
+    /// splits. There is no ordering between changes on different shards. If the cluster no longer has the changes that
+    /// the watch needs, the watch yields [`Event::HistoryLost`](crate::Event::HistoryLost).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -73,30 +75,31 @@ impl Client {
     ///     match event {
     ///         Ok(Event::Put(entry)) if entry.value == "green" => break,
     ///         Ok(_) => {}
-    ///         // Not `?`: the watch goes on after an outage, and the loop ends if it can't.
+    ///         // Don't use `?` here: the watch resumes after an outage, and the loop exits if it can't.
     ///         Err(error) => eprintln!("{error}"),
     ///     }
     /// }
-    /// // Store the token to go on later, also in another process.
+    /// // Save the token to resume later, possibly in another process.
     /// let saved = watching.token().to_string();
     /// let watching = client.watch_prefix("config/").after(saved.parse()?).await?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the range is empty, or the token is that of other keys or another cluster; otherwise as
-    /// [`Client::get`]. [`Watching`](crate::Watching) describes the errors after the start.
+    /// Fails with `Invalid` if the range is empty, or if the resume token belongs to different keys or a different
+    /// cluster. Otherwise, same as [`Client::get`]. See [`Watching`](crate::Watching) for errors that occur after the
+    /// watch has started.
     pub fn watch(&self, keys: impl KeyOrKeys) -> Watch {
         Watch::new(self.backend.clone(), KeyOrKeys::keys_of(keys))
     }
 
-    /// Follows the keys that begin with these bytes. Otherwise the same as [`Client::watch`].
+    /// Watches the keys that start with `prefix`. See [`Client::watch`] for details.
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Watch {
         self.watch(Keys::prefix(prefix))
     }
 
-    /// Runs a transaction in one request. If all its requirements hold, its keys are read and then written, at one moment.
-    /// Otherwise nothing happens. It is always sync.
+    /// Runs a transaction in a single request. If all of its requirements are met, its reads and then its writes are
+    /// applied atomically. Otherwise it has no effect. Transactions are always sync.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -111,21 +114,25 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe such a one.
-    /// `Timeout` if other transactions hold its keys until the deadline.
-    /// `Invalid` if the transaction breaks a rule of [`Transaction`]. Otherwise as [`Client::put`].
+    /// * `Conflict` if a requirement is not met. [`Error::key`] and [`Error::current`] describe one failed requirement.
+    /// * `Timeout` if other transactions keep its keys locked until the deadline.
+    /// * `Invalid` if the transaction violates the rules of [`Transaction`].
+    ///
+    /// Otherwise, same as [`Client::put`].
     pub fn transact(&self, transaction: Transaction) -> Transact {
         Transact::new(self.backend.clone(), transaction)
     }
 
-    /// Runs a closure as a transaction, and returns its result. The closure reads and writes through its [`Txn`]. All writes
-    /// take effect at one moment, and only if no key that it read has changed. Otherwise the closure runs again after a
-    /// random pause, until the deadline. The keys keep to the rules of [`Transaction`].
+    /// Runs a closure as a transaction and returns its result. The closure reads and writes through the [`Txn`] that it
+    /// receives. Its writes are committed atomically, and only if none of the keys that it read has changed. Otherwise
+    /// the closure is retried after a random backoff, until the deadline. The keys must follow the rules of
+    /// [`Transaction`].
     ///
-    /// The closure may run several times and should have no side effects. A run that will be repeated may see keys of
-    /// different moments. Write it as `async |txn| ..`, without `move`: each run borrows what it needs. For a closure with
-    /// errors of its own, use [`Client::try_transaction`]. To move a value in or to count the runs, do that before the
-    /// `async` block: `|txn| { runs += 1; let name = name.clone(); async move { .. } }`.
+    /// The closure may run several times and should have no side effects. An attempt that ends up being retried may
+    /// read an inconsistent state. Write the closure as `async |txn| ..`, without `move`, so that each attempt borrows
+    /// what it needs. For a closure with its own error type, use [`Client::try_transaction`]. To move a value in or
+    /// count the attempts, do so before the `async` block: `|txn| { runs += 1; let name = name.clone(); async move { ..
+    /// } }`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -142,9 +149,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of the closure and of [`Client::transact`]. `Conflict` only if the lock of a [fence](Txn::fence) is lost. If
-    /// other writers win every time until the deadline, the error is `Timeout`, and nothing was written. After a commit with
-    /// an unknown outcome the closure does not run again.
+    /// Returns the closure's error, or any error of [`Client::transact`]. Fails with `Conflict` only if the lock used
+    /// as a [fence](Txn::fence) was lost. If every attempt loses to another writer until the deadline, the call fails
+    /// with `Timeout` and nothing was written. The closure is not retried after a commit with an unknown outcome.
     pub fn transaction<'a, T, Run>(&self, body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T>
     where
         Run: Future<Output = Result<T>> + Send + 'a,
@@ -152,9 +159,12 @@ impl Client {
         self.try_transaction(body)
     }
 
-    /// The same as [`Client::transaction`], with the closure's own error type. Errors of the client are converted to it, as
-    /// by `?`. The closure's error ends the transaction, and nothing is written. But if the closure has read several keys
-    /// and one has changed meanwhile, the closure runs again: its error may stem from a state that never existed.
+    /// Like [`Client::transaction`], but the closure has its own error type. Client errors are converted to that type,
+    /// as with `?`.
+    ///
+    /// An error from the closure aborts the transaction without writing anything. However, if the closure read several
+    /// keys and one of them has since changed, the closure is retried, because its error may have been caused by a
+    /// state that never existed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -172,7 +182,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::transaction`].
+    /// Same as [`Client::transaction`].
     pub fn try_transaction<'a, T, E, Run>(&self, mut body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T, E>
     where
         E: From<Error>,
@@ -181,13 +191,14 @@ impl Client {
         Interactive::new(self.backend.clone(), Box::new(move |txn| body(txn).boxed()))
     }
 
-    /// Takes a lock, and waits as long as another holds it. The lock is the key `name`. A task of the client renews it until
-    /// the guard is released or dropped. If the holder dies, the lock is free after its time to live. Waiters are not served
-    /// in any order, and a holder that asks again waits for itself.
+    /// Acquires a distributed lock, waiting while someone else holds it. The lock is stored at the key `name`. A
+    /// background task renews it until the guard is released or dropped. If the holder dies, the lock becomes free when
+    /// its time to live expires. Waiters are not served in any particular order, and the lock is not reentrant: a
+    /// holder that locks it again waits for itself.
     ///
-    /// **A lock alone is advice.** A holder may be paused until its lock has gone to another, and write afterwards. With
-    /// [`Transaction::fence`](crate::Transaction::fence) the store refuses such a write. Other systems can compare the
-    /// [token](crate::LockGuard::token).
+    /// **The lock alone is only advisory.** A holder may be paused until someone else has acquired the lock, and then
+    /// write. Use [`Transaction::fence`](crate::Transaction::fence) to make the store reject such writes. Other systems
+    /// can compare the [fencing token](crate::LockGuard::token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -202,14 +213,15 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Conflict` if another still holds the lock when the [wait](Lock::wait) ends. Failures that may pass are retried
-    /// during the wait, and the last one is returned at its end. After an unknown outcome the lock may be taken for its time
-    /// to live, without a holder. Otherwise as [`Client::put`].
+    /// Fails with `Conflict` if the lock is still held by someone else when the [wait](Lock::wait) expires. Transient
+    /// errors are retried during the wait, and the last one is returned when it expires. After an unknown outcome, the
+    /// lock may stay taken without a holder until its time to live expires. Otherwise, same as [`Client::put`].
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
         Lock::new(self.backend.clone(), name.as_ref())
     }
 
-    /// The election with this name. It is the [lock](Client::lock) of that name, and the leader is the lock's holder.
+    /// Returns a handle for the leader election called `name`. The election is backed by the [lock](Client::lock) of
+    /// the same name, whose holder is the leader.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

@@ -1,13 +1,16 @@
-//! The clock by which the near-cache measures ages. It never goes back, and it counts the time for which the machine slept.
+//! The clock that the near-cache uses to measure staleness. It is monotonic and includes time during which the machine
+//! was suspended.
 //!
-//! The system's steady clock stands still during a suspend, so an old proof would look new afterwards. The wall clock shows
-//! the gap. A wall clock that is set forward looks the same, and costs only misses until the next round.
+//! The system's monotonic clock stops during a suspend, so stale entries would look fresh afterwards. The wall clock
+//! reveals the gap. A forward jump of the wall clock is indistinguishable from a suspend, but only causes cache misses
+//! until the next polling round.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use kv_core::types::Time;
 
-/// The two clocks may differ by this much between two readings without a suspend.
+/// Maximum amount by which the wall clock can outrun the monotonic clock between two readings without being treated as
+/// a suspend.
 const JITTER: Duration = Duration::from_millis(1);
 
 pub(super) struct Clock {

@@ -1,12 +1,14 @@
-//! The near-cache: answers bounded gets of the keys under a prefix from the client's memory.
+//! The near-cache, which serves bounded-staleness gets of the keys under a prefix from the client's memory.
 //!
-//! [`state`] decides, and this module gives it the time and carries out its questions. Each arc that is being read has a task.
+//! [`state`] makes the decisions, while this module supplies the time and sends the queries. Each arc (range of the
+//! hash ring) that is being read has its own polling task.
 //!
-//! The tasks ask the shards for their changes directly, as a node does for a watch. A `Watch` call can't prove an age: it does
-//! not say when its news was current, and its token moves only every 5 seconds while other keys change.
+//! The tasks query the shards for changes directly, as a node does when it serves a watch. A `Watch` call can't
+//! establish freshness: it doesn't report when its events were current, and while only other keys change, its token
+//! advances just once every 5 seconds.
 //!
-//! A restored cluster gives revisions again, so they can't show what it has lost. The cache is emptied whenever the client
-//! has been without any connection.
+//! A restored cluster reuses revisions, so revisions can't reveal which writes it lost. The cache is therefore cleared
+//! whenever the client has lost all its connections.
 
 mod clock;
 mod set;
@@ -47,10 +49,11 @@ use crate::{
     net::{claim::Claim, cluster::Cluster},
 };
 
-/// Reads with a lower bound go to the cluster. A round on a busy shard waits for a tick of its leader, so it would come too late.
+/// Minimum staleness bound for a read to use the cache. A polling round on a busy shard waits for the leader's next
+/// tick, so it would finish too late for a tighter bound.
 const BOUND_MIN: Duration = Duration::from_millis(100);
 
-/// The settings of a near-cache.
+/// The configuration of one near-cache: its key prefix and size limit.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) prefix: Vec<u8>,
@@ -58,8 +61,10 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Validates the near-cache's settings.
+    ///
     /// # Errors
-    /// `Invalid` if the prefix is too long, or no entry would fit.
+    /// Fails with `Invalid` if the prefix is too long or the size limit is too small for any entry.
     pub(crate) fn check(&self) -> Result<()> {
         KeyRange::prefix(&self.prefix).check()?;
         if self.bytes_max <= ENTRY_BYTES {
@@ -73,7 +78,7 @@ impl Settings {
     }
 }
 
-/// The near-cache of one prefix.
+/// A client-side cache for the keys under one prefix.
 struct NearCache {
     cluster: Arc<Cluster>,
     range: KeyRange,
@@ -83,9 +88,10 @@ struct NearCache {
 struct Inner {
     state: State,
     clock: Clock,
-    /// At most one for each arc.
+    /// The polling tasks, at most one per arc of the hash ring.
     tasks: JoinSet<()>,
-    /// The [gaps](crate::net::topology::routing::Routing::gaps) that `state` is from.
+    /// The router's count of [connection gaps](crate::net::topology::routing::Routing::gaps) for which `state` is
+    /// valid. If the count changes, the cache is cleared.
     gaps: u64,
 }
 
@@ -102,12 +108,13 @@ impl NearCache {
         self.lock().state.statistics()
     }
 
-    /// Stops the tasks.
+    /// Stops the cache's polling tasks.
     fn close(&self) {
         self.lock().tasks.abort_all();
     }
 
-    /// Runs the get of a key under the prefix: from memory if it can, and otherwise at the cluster.
+    /// Executes a get of a key under the cache's prefix. It is served from the cache if possible, and otherwise sent to
+    /// the cluster.
     async fn get(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> Result<Answer> {
         let cached = match &operation {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
@@ -118,7 +125,8 @@ impl NearCache {
             _ => None,
         };
         if let Some((key, bound)) = cached {
-            // A loop of hits must leave time to other tasks, among them those that bring the proofs.
+            // Yield occasionally, so that a loop of cache hits doesn't starve other tasks, including those that keep
+            // the cache fresh.
             consume_budget().await;
             if let Some(read) = self.read(key, bound) {
                 return Ok(Answer::Read(read));
@@ -150,7 +158,8 @@ impl NearCache {
         state.read(key, bound_micros, now)
     }
 
-    /// No promise needs this. But without it, a client would miss its own write far more often than a replica does.
+    /// Invalidates the cached entry for a key that this client wrote. No guarantee depends on this, but without it a
+    /// client would miss its own writes far more often than when reading from a replica.
     fn invalidate_after_write(&self, key: &Key) {
         if self.range.contains(key.as_bytes()) {
             self.lock().state.invalidate(key.as_bytes());
@@ -174,12 +183,12 @@ impl NearCache {
         }
     }
 
-    /// Locks the cache, and empties it if the cluster may have been restored.
+    /// Locks the cache, clearing it first if the cluster may have been restored.
     fn lock_and_validate(&self) -> MutexGuard<'_, Inner> {
         let mut guarded = self.lock();
         let gaps = self.cluster.routing.gaps();
         if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
-            // The tasks may have ended with their runtime, so the next reads start new ones.
+            // The tasks may have died with their runtime. Drop them, so that later reads start new ones.
             guarded.tasks = JoinSet::new();
             guarded.state.reset();
         }
@@ -197,7 +206,8 @@ impl fmt::Debug for NearCache {
     }
 }
 
-/// Asks the questions of the arc that begins here, as long as its keys are read and no further gap comes.
+/// Polls for changes to the hash ring arc that starts at `first`. Runs until the arc's keys are no longer being read,
+/// or the cache is cleared after a connection gap.
 async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {

@@ -1,6 +1,6 @@
-//! The near-caches of a client, one for each prefix.
+//! The set of a client's near-caches, one per prefix.
 //!
-//! Invariant: a key is only ever in the cache with the longest prefix that it has.
+//! Invariant: a key is only ever stored in the cache with the longest matching prefix.
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -16,10 +16,10 @@ use crate::{
     net::{claim::Claim, cluster::Cluster},
 };
 
-/// All near-caches of a client; none for most clients.
+/// All of a client's near-caches. Most clients have none.
 #[derive(Debug)]
 pub(crate) struct NearCaches {
-    /// Longer prefixes come first.
+    /// The caches, sorted by prefix length with the longest first.
     caches: Vec<Arc<NearCache>>,
 }
 
@@ -32,7 +32,7 @@ impl NearCaches {
         }
     }
 
-    /// The sums over all caches.
+    /// Returns the statistics summed over all caches.
     pub(crate) fn statistics(&self) -> NearCacheStatistics {
         self.caches
             .iter()
@@ -40,12 +40,13 @@ impl NearCaches {
             .fold(NearCacheStatistics::default(), NearCacheStatistics::plus)
     }
 
-    /// Stops the tasks.
+    /// Stops the polling tasks of all caches.
     pub(crate) fn close(&self) {
         self.caches.iter().for_each(|cache| cache.close());
     }
 
-    /// Whether the operation gets or writes a key under one of the prefixes. Any other may bypass the caches.
+    /// Returns whether the operation gets or writes a key under a cached prefix. All other operations can bypass the
+    /// caches.
     pub(crate) fn applies_to(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Get { key, .. } => self.covers(key),
@@ -59,7 +60,8 @@ impl NearCaches {
         self.caches.iter().any(|cache| cache.range.contains(key.as_bytes()))
     }
 
-    /// Runs an operation: from memory if it can, and otherwise at the cluster.
+    /// Executes an operation, serving it from a cache if possible and otherwise sending it to the cluster. Writes
+    /// invalidate the cached entries of their keys.
     pub(crate) async fn run(
         &self,
         cluster: &Arc<Cluster>,
@@ -73,7 +75,7 @@ impl NearCaches {
             return cache.get(operation, claims, deadline).await;
         }
 
-        // The call takes the operation, so the keys that it writes are noted first.
+        // Running the operation consumes it, so collect the keys that it writes first.
         let is_cached = |key: &&Key| self.covers(key);
         let (one, several) = match &operation {
             Operation::Write(write) => (Some(&write.key).filter(is_cached).cloned(), Vec::new()),

@@ -1,4 +1,4 @@
-//! Builders for keys with a time to live, and for counters.
+//! Operation builders for TTLs and counters.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// A read of one key with the time that it has left; made by [`Client::ttl`](crate::Client::ttl).
+/// A read of a key and its remaining time to live, created by [`Client::ttl`](crate::Client::ttl).
 #[derive(Debug)]
 #[must_use = "nothing is read until it is awaited"]
 pub struct GetTtl {
@@ -32,13 +32,13 @@ impl GetTtl {
         Self { key: key_of(key), consistency: backend.consistency(), deadline: None, backend }
     }
 
-    /// Sets how fresh the answer must be.
+    /// Sets the read consistency, which determines how stale the result may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this call, overriding the client's default.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -60,7 +60,7 @@ impl IntoFuture for GetTtl {
     }
 }
 
-/// A new time to live for one key, or none; made by [`Client::renew`](crate::Client::renew) and
+/// An operation that sets or removes a key's time to live, created by [`Client::renew`](crate::Client::renew) or
 /// [`Client::remove_ttl`](crate::Client::remove_ttl).
 #[derive(Debug)]
 #[must_use = "nothing is written until it is awaited"]
@@ -77,13 +77,13 @@ impl Renew {
         Self { backend, key: key_of(key), ttl, revision: None, deadline: None }
     }
 
-    /// Renews only if the key is at this revision. Otherwise the call fails with `Conflict`.
+    /// Only changes the time to live if the key is at `revision`. Otherwise the call fails with `Conflict`.
     pub fn if_revision(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
         self
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this call, overriding the client's default.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -96,7 +96,7 @@ impl IntoFuture for Renew {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            // On the wire, 0 would mean any revision.
+            // In the wire format, revision 0 would match any revision.
             if self.revision == Some(Revision(0)) {
                 let message = "revision 0 stands for an absent key, which can't be renewed; name the key's revision";
                 return Err(Error::not_applied(ErrorKind::Invalid, message));
@@ -112,7 +112,7 @@ impl IntoFuture for Renew {
     }
 }
 
-/// An addition to a counter; made by [`Client::increment`](crate::Client::increment).
+/// An operation that increments a counter, created by [`Client::increment`](crate::Client::increment).
 #[derive(Debug)]
 #[must_use = "nothing is written until it is awaited"]
 pub struct Increment {
@@ -128,13 +128,13 @@ impl Increment {
         Self { backend, key: key_of(key), by, ttl: None, deadline: None }
     }
 
-    /// Sets the time to live of a key that is new. A key that exists keeps its own.
+    /// Sets the time to live to use if the increment creates the key. An existing key keeps its current time to live.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this call, overriding the client's default.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self

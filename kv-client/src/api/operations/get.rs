@@ -1,4 +1,4 @@
-//! Reads of one key, and of many keys that are each read on their own.
+//! Reads of a single key, and of multiple keys that are each read independently.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{
     },
 };
 
-/// Most gets of one [`GetMany`] that run at once. The next one begins when one is answered.
+/// Maximum number of concurrent gets in one [`GetMany`]. More gets are sent as earlier ones complete.
 pub const GET_MANY_AT_ONCE: usize = 1_024;
 
-/// A read of one key; made by [`Client::get`](crate::Client::get).
+/// A read of a single key, created by [`Client::get`](crate::Client::get).
 #[derive(Debug)]
 #[must_use = "nothing is read until it is awaited"]
 pub struct Get {
@@ -34,22 +34,22 @@ impl Get {
         Self { backend, key: key_of(key), consistency: None, deadline: None }
     }
 
-    /// Sets how fresh the answer must be.
+    /// Sets the read consistency, which determines how stale the result may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = Some(consistency);
         self
     }
 
-    /// Sets the deadline of the call.
+    /// Sets the deadline for this call, overriding the client's default.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Runs the read, and returns the entry together with its age and the shard's revision.
+    /// Executes the read, and returns the entry along with its staleness and the shard's revision.
     ///
     /// # Errors
-    /// Those of [`Client::get`](crate::Client::get).
+    /// Same as [`Client::get`](crate::Client::get).
     pub async fn read(self) -> Result<Read> {
         read_of(start(&self.backend, self.key?, self.consistency, self.deadline).await?)
     }
@@ -60,7 +60,7 @@ impl IntoFuture for Get {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        // A call of `read` would keep two more copies of the builder in the future.
+        // Calling `read` here would store two more copies of the builder in the future.
         Box::pin(async move {
             let running = start(&self.backend, self.key?, self.consistency, self.deadline);
             Ok(read_of(running.await?)?.entry)
@@ -68,7 +68,7 @@ impl IntoFuture for Get {
     }
 }
 
-/// Reads of many keys, each on its own; made by [`Client::get_many`](crate::Client::get_many).
+/// Independent reads of multiple keys, created by [`Client::get_many`](crate::Client::get_many).
 #[derive(Debug)]
 #[must_use = "nothing is read until it is awaited"]
 pub struct GetMany {
@@ -83,13 +83,13 @@ impl GetMany {
         Self { backend, keys, consistency: None, deadline: None }
     }
 
-    /// Sets how fresh the answers must be.
+    /// Sets the read consistency, which determines how stale the results may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = Some(consistency);
         self
     }
 
-    /// Sets the deadline of each get.
+    /// Sets the deadline for each individual get, overriding the client's default.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self

@@ -1,13 +1,16 @@
-//! The decisions of the near-cache, without IO and clocks: which reads it answers, and which questions it asks.
+//! The near-cache's logic, free of IO and clocks. It decides which reads are served from the cache and which queries to
+//! send.
 //!
-//! The cache follows each arc of the ring in rounds. A round first asks the shard's leader for its revision. That is a
-//! linearizable read, so every change from before the question has at most this revision. The round then fetches the changed
-//! keys up to there, and drops their entries. The entries that are left are fresh as of the first question.
+//! The cache polls each arc of the hash ring in rounds. A round first queries the shard's leader for its current
+//! revision. That is a linearizable read, so every change made before the query has at most this revision. The round
+//! then fetches the keys that changed up to that revision and invalidates their entries. The remaining entries are
+//! fresh as of the time of the first query.
 //!
-//! The revisions at one position only grow, also over splits and recoveries. So a read that names its revision can be
-//! compared with the changes, whichever replica has answered it and however late it comes.
+//! The revisions at a given ring position only increase, even across splits and recoveries. A read that reports its
+//! revision can therefore be compared with the changes, regardless of which replica served it or how late it arrives.
 //!
-//! Invariant: the key of an entry that was read at or above its arc's `start` has not changed between that read and `place`.
+//! Invariant: if an entry was read at or above its arc's `start`, its key has not changed between that read and the
+//! arc's `synced_revision`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,42 +25,48 @@ use lru::LruCache;
 
 use crate::model::types::{Entry, Read, Revision};
 
-/// Bytes that an entry counts for beside its key and its value: its node in the list, its slot, and its allocations.
+/// Overhead in bytes that each cache entry is charged in addition to its key and value. It covers the LRU list node,
+/// the hash table slot and the allocations.
 pub(super) const ENTRY_BYTES: usize = 192;
-/// No entry is given out on a proof of more microseconds than this, whatever the bound. It limits how long a user who has lost
-/// the right to read still gets answers.
+/// Maximum staleness of a cache hit in microseconds, regardless of the read's bound. This limits how long a user who
+/// lost read permission can still get cache hits.
 const AGE_MICROS_MAX: u64 = 10_000_000;
-/// Rounds begin so many times within a bound. That leaves two thirds of the bound for one round.
+/// Number of polling rounds started per staleness bound. This leaves two thirds of the bound for a round to complete.
 const ROUNDS_PER_BOUND: u64 = 3;
-/// Most microseconds between the beginnings of two rounds.
+/// Maximum interval between the starts of two polling rounds, in microseconds.
 const ROUND_INTERVAL_MICROS_MAX: u64 = 1_000_000;
-/// An arc is followed for so many rounds after a read.
+/// Number of rounds for which an arc of the hash ring is still polled after its last read.
 const LINGER_ROUNDS: u64 = 30;
-/// Microseconds without questions after a failure, and after a refusal that would come again.
+/// Polling backoff in microseconds. The first value applies after a failed query, and the second after a permission
+/// denial, which is likely to recur.
 const BACKOFF_MICROS: (u64, u64) = (200_000, 5_000_000);
-/// An arc that is more revisions behind than this begins anew, because its changes would take too long to fetch.
+/// Maximum number of revisions by which the cache can lag behind a shard. Beyond that, the arc's entries are discarded,
+/// because fetching the changes would take too long.
 const REVISION_LAG_MAX: u64 = 1 << 20;
 
-/// The counts of a [near-cache](crate::ClientBuilder::near_cache) since its client was made, and its present size.
+/// The counters of a [near-cache](crate::ClientBuilder::near_cache) since its client was created, and its current size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NearCacheStatistics {
-    /// Gets that it has answered.
+    /// Number of gets served from the cache.
     pub hits: u64,
-    /// Gets that went to the cluster, because it lacked the key or a recent proof. Gets that never use it don't count.
+    /// Number of gets sent to the cluster because the key was not cached or not known to be fresh enough. Gets that are
+    /// not eligible for the cache are not counted.
     pub misses: u64,
-    /// Keys that it holds, absent ones included.
+    /// Number of cached keys, including keys that are cached as absent.
     pub entries: usize,
-    /// Bytes of their keys and values, and 192 more for each.
+    /// Size of the cache in bytes: all keys and values, plus 192 bytes per entry.
     pub bytes: usize,
-    /// Entries that were dropped to make room.
+    /// Number of entries evicted to stay within the size limit.
     pub evictions: u64,
-    /// Entries that were dropped because their key was written, deleted or has expired.
+    /// Number of entries invalidated because their key was written, deleted or expired.
     pub invalidations: u64,
-    /// Times that it could not get the changes of a shard, as after some splits or the loss of all connections, and gave up entries. These count as
-    /// `entries` until they are read again or evicted.
+    /// Number of times the cache discarded entries because it couldn't get a shard's changes, for example after some
+    /// splits or after losing all connections. Discarded entries may still count towards `entries` until they are read
+    /// again or evicted.
     pub resets: u64,
-    /// Questions for a proof that have failed. The client logs each reason with `tracing`.
+    /// Number of failed queries to confirm the cache's freshness. The client logs the cause of each failure with
+    /// `tracing`.
     pub failures: u64,
 }
 
@@ -76,78 +85,83 @@ impl NearCacheStatistics {
     }
 }
 
-/// The entries, and the knowledge of their age.
+/// The state of a near-cache: its entries and what is known about their freshness.
 pub(super) struct State {
     entries: LruCache<Bytes, CachedEntry>,
     bytes_max: usize,
-    /// By their first position. They cover the positions of all keys that are cached.
+    /// The polling state of each hash ring arc, keyed by its first position. Together, the arcs cover all cacheable
+    /// keys.
     arcs: BTreeMap<Position, ArcState>,
     statistics: NearCacheStatistics,
 }
 
 struct CachedEntry {
     entry: Option<Entry>,
-    /// The shard's revision at which it was read.
+    /// The shard's revision at the time the entry was read.
     read_at: Revision,
 }
 
-/// The knowledge of one arc. It has at most one question under way.
+/// The polling and freshness state of one arc of the hash ring. Each arc has at most one query in flight.
 #[derive(Clone, Default)]
 struct ArcState {
     last: Position,
-    /// All changes above `start` and up to `place` have dropped their entries. Entries from before `start` are void.
+    /// The revision from which changes are tracked. Every change after `start`, up to `synced_revision`, has
+    /// invalidated its key's entry. Entries that were read before `start` are invalid.
     start: Revision,
     synced_revision: Option<Revision>,
-    /// The last of these changes, or `start`. A read from before it may have missed a change of its key.
+    /// The revision of the latest change that the cache processed, or `start` if there is none. A read at an earlier
+    /// revision may have missed a change to its key.
     last_change: Revision,
-    /// All changes from before this time are at or below `place`.
+    /// The time as of which the arc's entries are known to be fresh: every change made before it is at or below
+    /// `synced_revision`.
     fresh_as_of: Option<Time>,
-    /// The round under way: its beginning, and the revision that `place` must reach.
+    /// The polling round in progress, if any: its start time and the revision that `synced_revision` must reach.
     round: Option<(Time, Revision)>,
     last_round: Option<Time>,
     paused_until: Time,
-    /// Reads want a round every so many microseconds, until this time.
+    /// The interval between polling rounds that recent reads require, in microseconds. It applies until `wanted_until`.
     round_interval_micros: u64,
     wanted_until: Time,
-    /// Whether a task calls [`State::next`] for it.
+    /// Whether a polling task is calling [`State::next`] for this arc.
     has_task: bool,
 }
 
-/// The next step of an arc's task.
+/// The next action for the task that polls an arc of the hash ring.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Ask this, and give the result to [`State::answered`].
+    /// Send this query, and pass the result to [`State::handle_reply`].
     Ask(Query),
-    /// Wait so many microseconds.
+    /// Sleep for this many microseconds.
     Wait(u64),
-    /// End. A later read starts another task.
+    /// Exit the polling task. A later read starts a new one.
     End,
 }
 
-/// A question to the shard that has the beginning of an arc.
+/// A polling query for the shard that owns the start of a hash ring arc.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Query {
     pub(super) arc: Arc,
-    /// Asks for the changes behind this revision; without one, for the leader's revision.
+    /// If set, the query fetches the changes after this revision. Otherwise it fetches the leader's current revision.
     pub(super) after: Option<Revision>,
     asked_at: Time,
 }
 
-/// The result of a question.
+/// The result of a polling query to a shard.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// They cover the beginning of the arc, and reach at least to `after`.
+    /// The shard's changes. They cover an initial part of the queried arc, and their revision is at least the query's
+    /// `after`.
     Changes(Changes),
-    /// The replica lacks the changes.
+    /// The replica no longer has the requested changes.
     HistoryLost,
-    /// No answer came.
+    /// The query failed or timed out.
     Failed,
-    /// The user lacks the right.
+    /// The user doesn't have permission to read the cached prefix.
     Refused,
 }
 
 impl State {
-    /// An empty cache for the keys in these adjacent arcs.
+    /// Creates an empty cache for the keys in the given adjacent arcs of the hash ring.
     pub(super) fn new(arcs: &[Arc], bytes_max: usize) -> Self {
         let arcs = arcs.iter().map(|arc| (arc.first, ArcState { last: arc.last, ..ArcState::default() })).collect();
         Self { entries: LruCache::unbounded(), bytes_max, arcs, statistics: NearCacheStatistics::default() }
@@ -157,7 +171,8 @@ impl State {
         NearCacheStatistics { entries: self.entries.len(), ..self.statistics }
     }
 
-    /// Notes that a key is read with this bound. Returns the first position of its arc if the caller must start a task for it.
+    /// Records a read of `key` with the given staleness bound, which keeps the key's arc polled often enough. If the
+    /// caller must start a polling task for the arc, returns the arc's first position.
     pub(super) fn record_demand(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
         let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
         let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(ROUND_INTERVAL_MICROS_MAX);
@@ -168,7 +183,7 @@ impl State {
         (!std::mem::replace(&mut arc.has_task, true)).then_some(*first)
     }
 
-    /// The answer to a read, if the cache can prove that it is within the bound.
+    /// Returns the cached result for a key if it is known to be within the staleness bound, and counts the hit or miss.
     pub(super) fn read(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
         let read = self.read_if_fresh(key, bound_micros.min(AGE_MICROS_MAX), now);
         *(if read.is_some() { &mut self.statistics.hits } else { &mut self.statistics.misses }) += 1;
@@ -177,11 +192,12 @@ impl State {
 
     fn read_if_fresh(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
         let (_, arc) = self.arcs.range(..=ring::position(key)).next_back()?;
-        // Both times are rounded down.
+        // Both times are rounded down, so add a microsecond to avoid underestimating the age.
         let age_micros = now.micros_since(arc.fresh_as_of?) + 1;
         let cached =
             self.entries.get(key).filter(|cached| cached.read_at >= arc.start && age_micros <= bound_micros)?;
-        // A transaction over shards may have drawn a revision below `place` for this key, whose change is still to come.
+        // Report the revision at which the entry was read, not `synced_revision`. A cross-shard transaction may have
+        // been assigned a revision below `synced_revision` for this key, with its change still to arrive.
         Some(Read {
             entry: cached.entry.clone(),
             revision: cached.read_at,
@@ -189,7 +205,8 @@ impl State {
         })
     }
 
-    /// Keeps the cluster's answer to a read, unless a change may have overtaken it.
+    /// Caches the result of a read from the cluster, unless a later change may already have made it stale. Evicts
+    /// entries as needed.
     pub(super) fn fill(&mut self, key: &[u8], read: &Read) {
         let Some((_, arc)) = self.arcs.range(..=ring::position(key)).next_back() else { return };
         let has_newer = self.entries.peek(key).is_some_and(|cached| cached.read_at >= read.revision);
@@ -205,19 +222,20 @@ impl State {
             self.statistics.bytes -= bytes_of(&key, cached.entry.as_ref());
             self.statistics.evictions += 1;
         }
-        // A value shares its memory with the whole message that has brought it.
+        // Copy the value, because it shares its buffer with the entire response message.
         let copy = |entry: &Entry| Entry { value: Bytes::copy_from_slice(&entry.value), revision: entry.revision };
         let cached = CachedEntry { entry: read.entry.as_ref().map(copy), read_at: read.revision };
         self.entries.put(Bytes::copy_from_slice(key), cached);
         self.statistics.bytes += bytes;
     }
 
-    /// Drops the entry of a key that has changed, or may have.
+    /// Invalidates the cached entry for a key that has changed or may have changed.
     pub(super) fn invalidate(&mut self, key: &[u8]) {
         self.statistics.invalidations += u64::from(self.forget(key));
     }
 
-    /// Forgets all entries, revisions and tasks. The answers to questions under way must not be taken.
+    /// Clears all entries, revisions and task registrations. The caller must discard the replies to any in-flight
+    /// queries.
     pub(super) fn reset(&mut self) {
         self.entries.clear();
         self.statistics.bytes = 0;
@@ -234,7 +252,7 @@ impl State {
         true
     }
 
-    /// The next step for the arc that begins here.
+    /// Returns the next action for the task that polls the arc starting at `first`.
     pub(super) fn next(&mut self, first: Position, now: Time) -> Step {
         let Some(followed) = self.arcs.get_mut(&first) else { return Step::End };
         let arc = Arc { first, last: followed.last };
@@ -256,7 +274,7 @@ impl State {
         }
     }
 
-    /// Takes the result of a question.
+    /// Updates the cache with the result of a polling query.
     pub(super) fn handle_reply(&mut self, question: Query, reply: Reply, now: Time) {
         let first = question.arc.first;
         let Some(mut arc) = self.arcs.remove(&first) else { return };
@@ -287,7 +305,8 @@ impl State {
             }
         }
 
-        // A round proves freshness only as of its start, and only once the cache has caught up with its revision.
+        // A round only establishes freshness as of its start time, and only once the cache has caught up to the round's
+        // revision.
         if let Some((began, _)) = arc.round.take_if(|(_, revision)| arc.synced_revision >= Some(*revision)) {
             arc.fresh_as_of = Some(began);
         }
@@ -297,7 +316,8 @@ impl State {
     fn begin_round(&mut self, arc: &mut ArcState, asked_at: Time, revision: Revision) {
         arc.round = Some((asked_at, revision));
         if arc.synced_revision > Some(revision) {
-            // The nodes run on older copies of their data. The revisions of the entries mean nothing any more.
+            // The revision went backwards, so the nodes were restored from older copies of their data. The cached
+            // entries' revisions are now meaningless.
             self.entries.clear();
             self.statistics.bytes = 0;
         }
@@ -306,7 +326,8 @@ impl State {
         }
     }
 
-    /// Skips the changes up to the revision of the round. That makes all entries from before it void.
+    /// Skips an arc's changes up to the current round's revision. This invalidates all of the arc's entries that were
+    /// read before that revision.
     fn reset_arc(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.synced_revision.is_some());
@@ -323,7 +344,8 @@ impl State {
             }
             arc.last_change = arc.last_change.max(change.place);
         }
-        // A shard that has given the arc away has nothing more to tell. The next round finds the new one.
+        // No progress was made, as happens when the shard no longer owns the arc. Abandon this round: the next one
+        // finds the new owner.
         if arc.synced_revision.replace(changes.revision) == Some(changes.revision) {
             arc.round = None;
         }

@@ -1,4 +1,5 @@
-//! The cache against a model of a cluster, in which every message may take any time, and cases of its pace and its size.
+//! Tests of the near-cache against a model cluster with arbitrary message delays, and of its polling rate and size
+//! limit.
 
 use fastrand::Rng;
 use kv_core::{
@@ -14,11 +15,11 @@ const SECOND: u64 = 1_000_000;
 struct Shard {
     arc: Arc,
     revision: Revision,
-    /// It has the changes above this revision.
+    /// The shard's change history only contains changes after this revision.
     since: Revision,
 }
 
-/// A change of a key.
+/// One change to a key in the model's history.
 struct Version {
     key: &'static str,
     at: Time,
@@ -26,7 +27,7 @@ struct Version {
     entry: Option<Entry>,
 }
 
-/// Something that happens at some later step.
+/// A delayed event that the model executes at a random later step.
 enum Pending {
     Task(Position),
     Query(Query),
@@ -78,7 +79,7 @@ impl World {
             3..10 => self.shard(position).since = self.shard(position).revision,
             10..12 => self.now = now.plus_micros(self.rng.u64(..40 * SECOND)),
             12..15 => self.cache.invalidate(key.as_bytes()),
-            // A key outside the prefix changes.
+            // Simulate a change to a key outside the cached prefix.
             15..60 => self.shard(position).revision.0 += 1,
             60..130 => {
                 self.shard(position).revision.0 += 1;
@@ -100,7 +101,7 @@ impl World {
         self.pending.extend(self.cache.record_demand(key.as_bytes(), bound, self.now).map(Pending::Task));
         let newest = self.shard(ring::position(key.as_bytes())).revision;
         let Some(hit) = self.cache.read(key.as_bytes(), bound, self.now) else {
-            // The replica may lag.
+            // Simulate a replica that may be lagging.
             let revision = Revision(newest.0.saturating_sub(self.rng.u64(..8).saturating_sub(4)));
             return self
                 .pending
@@ -140,7 +141,7 @@ impl World {
             (0, _) => return Reply::Refused,
             (1..8, _) => return Reply::Failed,
             (_, Some(after)) if after < since => return Reply::HistoryLost,
-            // The replica lags, or the changes don't fit into one answer.
+            // Simulate a lagging replica, or changes that don't fit in one response.
             (8..80, Some(after)) => Revision(self.rng.u64(after.0..=newest.0)),
             _ => newest,
         };
@@ -188,7 +189,8 @@ fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
     assert!(sums.iter().all(|sum| *sum > 200), "the runs reach every case: {sums:?}");
 }
 
-/// Answers the next question of the whole ring, at once.
+/// Takes the next query from a cache whose only arc is the whole ring, and immediately handles `reply` as its result.
+/// Returns the query's `after` revision.
 fn answer(cache: &mut State, now: u64, reply: Reply) -> Option<Revision> {
     let Step::Ask(question) = cache.next(Position(0), Time(now)) else { panic!("nothing is asked at {now}") };
     cache.handle_reply(question, reply, Time(now));
@@ -203,7 +205,7 @@ fn absent(revision: u64) -> Read {
     Read { entry: None, revision: Revision(revision), age: None }
 }
 
-/// A cache that has the key "a" at revision 7, proven at time 0.
+/// Returns a cache that contains the key "a" at revision 7, confirmed fresh at time 0.
 fn warm(bytes_max: usize) -> State {
     let mut cache = State::new(&[Arc::RING], bytes_max);
     assert_eq!(cache.record_demand(b"a", 3 * SECOND, Time(0)), Some(Position(0)));
@@ -220,7 +222,7 @@ fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
     assert_eq!(cache.next(Position(0), Time(0)), Step::Wait(100_000));
     assert_eq!(cache.next(Position(0), Time(3 * SECOND)), Step::End);
     assert_eq!(cache.record_demand(b"a", u64::MAX, Time(4 * SECOND)), Some(Position(0)));
-    // Other keys have changed. The entry stays, and is as new as the first question of the round.
+    // Only other keys changed, so the entry is kept. It is fresh as of the round's first query.
     assert_eq!(
         [answer(&mut cache, 4 * SECOND, at(9)), answer(&mut cache, 5 * SECOND, at(9))],
         [None, Some(Revision(7))]

@@ -1,4 +1,4 @@
-//! Counts. The core's [`parallel::Count`] says which pages to ask for, and adds them up.
+//! Key counts. The core's [`parallel::Count`] decides which pages to request and sums the results.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,13 +16,14 @@ use crate::{
     model::{error::Result, keys::Keys, types::Consistency},
 };
 
-/// Most requests of one count that run at once. The next one begins when one is answered.
+/// Maximum number of in-flight page requests per count. A new request is sent whenever one completes.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
-/// A count of keys; made by [`Client::count`](crate::Client::count) or [`Client::count_by`](crate::Client::count_by).
+/// An operation that counts keys, created by [`Client::count`](crate::Client::count) or
+/// [`Client::count_by`](crate::Client::count_by).
 ///
-/// The shards count in pages of up to 4,096 keys or 512 KiB, and 16 pages run at once. Towards a user's limits, a page
-/// counts as one operation. Each prefix in its answer counts with its length plus 128 bytes.
+/// Shards count in pages of up to 4,096 keys or 512 KiB, with up to 16 pages in flight. For a user's rate limits, each
+/// page counts as one operation, and each prefix in its response counts as its length plus 128 bytes.
 #[derive(Debug)]
 #[must_use = "nothing is counted until it is awaited"]
 pub struct Count<'a, T = Totals> {
@@ -63,19 +64,19 @@ impl<'a, T> Count<'a, T> {
         Self { backend, keys, grouping, finish, consistency, deadline: None, on_progress }
     }
 
-    /// Sets how fresh the counted entries must be.
+    /// Sets the read consistency, which determines how stale the counted entries may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Sets the deadline of each page. The count as a whole has none.
+    /// Sets the deadline for each page request. The count as a whole has no deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Calls `report` after each page, with the number of keys so far.
+    /// Sets a callback that is called after each page with the number of keys counted so far.
     pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
         self.on_progress = OnProgress(Box::new(report));
         self

@@ -1,4 +1,4 @@
-//! Deletes the keys of a prefix: a scan lists them, and each gets a sync delete of its own.
+//! Deletes all keys with a given prefix, by scanning for them and sending a separate sync delete for each.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -16,12 +16,13 @@ use crate::{
     },
 };
 
-/// Most deletes that run at once. The next one begins when one is answered.
+/// Maximum number of in-flight deletes. A new delete is sent whenever one completes.
 const CONCURRENT_DELETES_MAX: usize = 256;
 
-/// The deletion of all keys with a prefix; made by [`Client::delete_prefix`](crate::Client::delete_prefix).
+/// An operation that deletes all keys with a given prefix, created by
+/// [`Client::delete_prefix`](crate::Client::delete_prefix).
 ///
-/// It runs 256 deletes at once.
+/// It runs up to 256 deletes concurrently.
 #[derive(Debug)]
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeletePrefix<'a> {
@@ -37,13 +38,13 @@ impl<'a> DeletePrefix<'a> {
         Self { backend, prefix, allows_all_keys: false, on_progress: OnProgress::default() }
     }
 
-    /// Accepts an empty prefix, which deletes every key of the cluster.
+    /// Allows an empty prefix, which deletes every key in the cluster.
     pub fn allow_all_keys(mut self) -> Self {
         self.allows_all_keys = true;
         self
     }
 
-    /// Calls `report` after each deleted key, with their number so far.
+    /// Sets a callback that is called after each deleted key with the number of keys deleted so far.
     pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
         self.on_progress = OnProgress(Box::new(report));
         self
@@ -55,7 +56,7 @@ impl<'a> DeletePrefix<'a> {
             return Err(Error::not_applied(ErrorKind::Invalid, refusal));
         }
 
-        // The scan ignores the client's default consistency: a stale one could miss keys written before this call.
+        // Override the client's default consistency, because a stale scan could miss keys written before this call.
         let scan = Scan::new(self.backend.clone(), Keys::prefix(&self.prefix)).consistency(Consistency::Linearizable);
         let mut keys = scan.keys_only().stream();
         let mut deletes = FuturesUnordered::new();
@@ -63,14 +64,14 @@ impl<'a> DeletePrefix<'a> {
         let mut failure = None;
         let mut is_unknown = false;
 
-        // After a failure the deletes under way still end, since they decide the outcome.
+        // After a failure, still wait for the in-flight deletes, because they determine the outcome.
         loop {
             let step = tokio::select! {
                 Some(entry) = keys.next(), if failure.is_none() && deletes.len() < CONCURRENT_DELETES_MAX => entry.map(|entry| {
                     deletes.push(Delete::new(self.backend.clone(), &entry.key).durability(Durability::Sync).into_future());
                 }),
                 Some(receipt) = deletes.next() => receipt.map(|receipt| {
-                    // Revision 0: the key had gone since the scan.
+                    // Revision 0 means that the key was already removed after the scan listed it.
                     if receipt.revision != Some(Revision(0)) {
                         deleted += 1;
                         (self.on_progress.0)(deleted);
@@ -84,7 +85,7 @@ impl<'a> DeletePrefix<'a> {
             }
         }
 
-        // The call may report `NotApplied` only if it is certain that no key was deleted.
+        // The call may only report `NotApplied` if it is certain that no key was deleted.
         match failure {
             None => Ok(deleted),
             Some(error) if is_unknown || deleted > 0 => Err(error.with_outcome(Outcome::Unknown)),

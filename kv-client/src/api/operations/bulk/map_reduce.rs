@@ -1,6 +1,8 @@
-//! Map and reduce: a task for each partition folds its entries, and the caller's task folds the results.
+//! Parallel map-reduce. One task per partition folds that partition's entries, and the caller's task combines the
+//! results.
 //!
-//! Invariant: `map` sees no key twice. A partition that fails keeps its result, and goes on behind its last key.
+//! Invariant: `map` is never called twice for the same key. If a partition's scan fails, it keeps its partial result
+//! and resumes after its last key.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -23,14 +25,14 @@ use crate::{
     },
 };
 
-/// Partitions that run at once by default. The next one begins when one has ended.
+/// Default number of partitions processed concurrently. The next partition starts whenever one finishes.
 const PARALLELISM_DEFAULT: usize = 8;
-/// The call fails when a partition has failed so often without an entry in between.
+/// Maximum number of consecutive attempts at a partition without receiving an entry, after which the call fails.
 const ATTEMPTS_MAX: u32 = 3;
-/// The pause before another attempt. The failed one has retried until its deadline already.
+/// Delay before retrying a partition's scan. The failed attempt has already retried until its own deadline.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A parallel fold of a range; made by [`Client::map_reduce`](crate::Client::map_reduce).
+/// A parallel map-reduce over a key range, created by [`Client::map_reduce`](crate::Client::map_reduce).
 #[must_use = "nothing is read until it is awaited"]
 pub struct MapReduce<T> {
     backend: Backend,
@@ -54,19 +56,20 @@ impl<T: Send + 'static> MapReduce<T> {
         Self { backend, keys, map, reduce, parallelism: PARALLELISM_DEFAULT, consistency, deadline }
     }
 
-    /// Sets how many partitions run at once: 8 by default, and at least 1. Each takes the memory of a scan.
+    /// Sets the number of partitions to process concurrently. The default is 8 and the minimum is 1. Each partition
+    /// uses as much memory as a scan.
     pub fn parallelism(mut self, partitions: usize) -> Self {
         self.parallelism = partitions.max(1);
         self
     }
 
-    /// Sets how fresh the entries must be.
+    /// Sets the read consistency, which determines how stale the entries may be.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Sets the deadline of each attempt at a page. The call as a whole has none.
+    /// Sets the deadline for each attempt to read a page. The call as a whole has no deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
@@ -102,7 +105,8 @@ impl<T: Send + 'static> MapReduce<T> {
                     last = entry.key.clone();
                     attempt = 1;
                     result = result.into_iter().chain([(self.map)(entry)]).reduce(&self.reduce);
-                    // A page is in memory. Without this, a slow `map` would keep the client's connections from running.
+                    // Entries of a buffered page are always ready. Without yielding, a slow `map` would starve the
+                    // client's connection tasks.
                     tokio::task::coop::consume_budget().await;
                 }
                 Err(error) if error.is_transient() && attempt < ATTEMPTS_MAX => {

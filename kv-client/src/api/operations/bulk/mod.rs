@@ -1,4 +1,4 @@
-//! Operations that work through a whole range, in many shards at once.
+//! Operations that process a whole key range, on many shards concurrently.
 
 pub(crate) mod count;
 pub(crate) mod delete_prefix;
@@ -6,7 +6,7 @@ pub(crate) mod map_reduce;
 
 use std::fmt;
 
-/// The application's callback for the number of keys that are done.
+/// The application's progress callback, which receives the number of keys processed so far.
 struct OnProgress<'a>(Box<dyn FnMut(u64) + Send + 'a>);
 
 impl Default for OnProgress<'_> {

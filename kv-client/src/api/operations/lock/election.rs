@@ -1,4 +1,4 @@
-//! Elections: a lock whose value names its holder, and a watch of it.
+//! Leader elections, built from a lock whose value identifies its holder and a watch on that lock.
 
 use std::{
     fmt,
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// An election; made by [`Client::election`](crate::Client::election).
+/// A handle for a leader election, created by [`Client::election`](crate::Client::election).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Election {
@@ -39,41 +39,43 @@ impl Election {
         Self { backend, name: Bytes::copy_from_slice(name) }
     }
 
-    /// Waits until this candidate leads. Others see `value`, such as its address. It leads until its guard is released,
-    /// dropped or [lost](crate::LockGuard::lost).
+    /// Campaigns in the election, waiting until this candidate becomes the leader. `value` is published to other
+    /// clients, and could be the candidate's address, for example. The candidate remains the leader until its guard is
+    /// released, dropped or [lost](crate::LockGuard::lost).
     ///
     /// # Errors
-    /// As [`Client::lock`](crate::Client::lock).
+    /// Same as [`Client::lock`](crate::Client::lock).
     pub fn campaign(&self, value: impl IntoValue) -> Lock {
         Lock::new(self.backend.clone(), &self.name).value(value)
     }
 
-    /// Reads the leader's value, with its token as the revision. Returns `None` if there is no leader.
+    /// Reads the current leader's value. The entry's revision is the leader's fencing token. Returns `None` if there is
+    /// no leader.
     ///
     /// # Errors
-    /// As [`Client::get`](crate::Client::get).
+    /// Same as [`Client::get`](crate::Client::get).
     pub fn leader(&self) -> Get {
         Get::new(self.backend.clone(), &self.name).consistency(Consistency::Linearizable)
     }
 
-    /// Follows the election: first the present leader, then each change.
+    /// Watches the election. The returned stream yields the current leader first, and then every change of leader.
     ///
     /// # Errors
-    /// As [`Client::watch`](crate::Client::watch).
+    /// Same as [`Client::watch`](crate::Client::watch).
     pub async fn observe(&self) -> Result<Leaders> {
         let watching = Watch::new(self.backend.clone(), Keys::key(&self.name)).initial().await?;
         Ok(Leaders { watching, last_item: None, has_seen_key: false })
     }
 }
 
-/// The leaders of an election, as a [`Stream`]; made by [`Election::observe`]. An item is what [`Election::leader`] returns.
-/// Errors are those of [`Watching`].
+/// A [`Stream`] of an election's successive leaders, created by [`Election::observe`]. Each item has the same form as
+/// the result of [`Election::leader`]. See [`Watching`] for the possible errors.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Leaders {
     watching: Watching,
-    /// The last item.
+    /// The last item that the stream yielded, used to suppress duplicates.
     last_item: Option<Option<Entry>>,
-    /// Whether an event has named the key since the start, or since a loss of history.
+    /// Whether an event for the lock's key was received since the watch started or last lost its history.
     has_seen_key: bool,
 }
 
@@ -84,7 +86,8 @@ impl fmt::Debug for Leaders {
 }
 
 impl Leaders {
-    /// The next leader, or `Ok(None)` for a time without one. No change is lost if the future is dropped.
+    /// Waits for the next leader. Yields `Ok(None)` when the election has no leader. This method is cancel safe:
+    /// dropping the future doesn't lose a change.
     pub async fn next(&mut self) -> Option<Result<Option<Entry>>> {
         StreamExt::next(self).await
     }

@@ -1,4 +1,4 @@
-//! A lock that is held: its renewals, its loss and its release.
+//! The guard for a held lock, which handles renewal, loss detection and release.
 
 use std::{fmt, future::Future, slice, sync::Arc, time::Duration};
 
@@ -16,15 +16,15 @@ use crate::{
     net::claim::{Claim, Moment},
 };
 
-/// The longest pause after a renewal that failed.
+/// Maximum backoff after a failed lock renewal.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A lock that is held; made by [`Client::lock`](crate::Client::lock). Dropping it releases the lock in the background.
-/// A process that ends right afterwards should call [`LockGuard::release`] or [`Client::close`](crate::Client::close), or
-/// the lock stays for its time to live.
+/// A guard for a held lock, returned by [`Client::lock`](crate::Client::lock). Dropping the guard releases the lock in
+/// the background. A process that exits right afterwards should call [`LockGuard::release`] or
+/// [`Client::close`](crate::Client::close), or the lock stays held until its time to live expires.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    /// It relies on the claim.
+    /// A backend tied to `claim`. Its operations fail if a cluster restore invalidates the lock's fencing token.
     backend: Backend,
     claim: Arc<Claim>,
     runtime: Handle,
@@ -42,7 +42,8 @@ impl fmt::Debug for LockGuard {
 }
 
 impl LockGuard {
-    /// The guard of a lock whose time to live was set by a write that left at `sent`.
+    /// Creates a guard and starts renewing the lock. `sent` is when the write that last set the lock's time to live was
+    /// sent.
     pub(super) fn new(backend: &Backend, claim: Arc<Claim>, sent: Moment) -> Self {
         let backend = backend.with_claims(slice::from_ref(&claim));
         let runtime = Handle::current();
@@ -54,30 +55,31 @@ impl LockGuard {
         self.claim.clone()
     }
 
-    /// The lock's name, which is its key.
+    /// Returns the lock's name, which is also its key.
     #[must_use]
     pub fn name(&self) -> &[u8] {
         &self.claim.name
     }
 
-    /// The fencing token: the revision of the put that took the lock. Each later holder of this lock has a greater one.
+    /// Returns the fencing token, which is the revision of the put that acquired the lock. Every later holder of the
+    /// lock gets a greater token.
     #[must_use]
     pub fn token(&self) -> Revision {
         self.claim.token
     }
 
-    /// Whether the lock is lost: see [`LockGuard::lost`].
+    /// Returns whether the lock has been lost. See [`LockGuard::lost`].
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.claim.time_left().is_none()
     }
 
-    /// Completes when the lock is lost or released. The future does not borrow the guard.
+    /// Returns a future that completes when the lock is lost or released. The future doesn't borrow the guard.
     ///
-    /// The lock is lost when no renewal has succeeded for its time to live; that is before the store lets it expire. A
-    /// suspend of the machine counts, and so does a step forward of its clock. The lock is also lost if another client
-    /// deletes or overwrites its key, or the cluster is restored from a copy that lacks it. The next renewal notices that,
-    /// within a third of the time to live.
+    /// The lock is considered lost once no renewal has succeeded for its time to live, which happens before the store
+    /// expires it. Time that the machine spends suspended counts towards this, and so do forward jumps of its clock.
+    /// The lock is also lost if another client deletes or overwrites its key, or if the cluster is restored from a copy
+    /// that doesn't contain the lock. The next renewal detects this, within a third of the time to live.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -94,11 +96,12 @@ impl LockGuard {
         self.claim().ended()
     }
 
-    /// Releases the lock, and waits until the store has done so. It never touches the lock of a later holder.
+    /// Releases the lock and waits for the store to confirm the release. This never affects a later holder's lock.
     ///
     /// # Errors
-    /// `Conflict` if the store no longer had the lock for this guard; otherwise as
-    /// [`Client::delete`](crate::Client::delete). In any case the renewals end, so the lock is free after its time to live.
+    /// Fails with `Conflict` if this guard no longer held the lock. Otherwise, same as
+    /// [`Client::delete`](crate::Client::delete). Renewals stop even if the call fails, so the lock becomes free when
+    /// its time to live expires.
     pub async fn release(mut self) -> Result<()> {
         let deleted = self.begin_release().await;
         self.is_released = true;
@@ -111,7 +114,7 @@ impl LockGuard {
         })
     }
 
-    /// Ends the renewals, and returns the delete that frees the lock.
+    /// Stops renewing the lock, and returns the delete operation that releases it.
     fn begin_release(&self) -> Delete {
         self.renewals.abort();
         self.claim.end();
@@ -122,7 +125,7 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !self.is_released {
-            // The renewals may have ended with their runtime.
+            // If the renewal task has finished, its runtime may have shut down, so prefer the current runtime.
             let here = Handle::try_current().ok().filter(|_| self.renewals.is_finished());
             let delete = self.begin_release();
             self.backend.releases().spawn(here.as_ref().unwrap_or(&self.runtime), async { delete.await.map(drop) });
@@ -130,7 +133,7 @@ impl Drop for LockGuard {
     }
 }
 
-/// Renews the lock until it is lost.
+/// Periodically renews a lock until it is lost.
 async fn keep_alive(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
     loop {
         sent.until(claim.ttl / 3).await;

@@ -1,10 +1,11 @@
-//! Locks and elections, made of a put with a time to live, renewals and a watch.
+//! Distributed locks and leader elections, built from a put with a time to live, renewals and a watch.
 //!
-//! A lock is a key. A contender takes it with a sync put that requires its absence, and the revision of that put is the
-//! lock's token. Contenders that lose wait on a watch of the key. [`guard`] keeps the lock alive.
+//! A lock is a key. A contender acquires it with a sync put that requires the key to be absent, and that put's revision
+//! is the lock's fencing token. Contenders that lose wait by watching the key. [`guard`] keeps the lock alive.
 //!
-//! A put with an unknown outcome may have taken the lock. If the value is unique, a read shows that, and the contender goes
-//! on as the holder. Otherwise it waits like all others until the time to live has ended.
+//! A put with an unknown outcome may have acquired the lock. If the contender's value is unique, a read reveals whether
+//! it did, and the contender can continue as the holder. Otherwise it waits for the time to live to expire, like every
+//! other contender.
 
 pub(crate) mod election;
 pub(crate) mod guard;
@@ -38,28 +39,30 @@ use crate::{
     },
 };
 
-/// The time to live of a lock that sets none.
+/// The default time to live of a lock.
 pub const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(15);
 
-/// The longest pause of a contender after a failure.
+/// Maximum backoff before a lock contender retries after an error, in milliseconds.
 const BACKOFF_MILLIS_MAX: u64 = 400;
 
-/// A number that no other contender has; `None` if the system gives no random numbers.
+/// Generates a random id that is unique to one lock contender. Returns `None` if the operating system can't provide
+/// random numbers.
 ///
-/// Each comes from the operating system, since a generator in the process would repeat itself in the children of a fork.
+/// Each id comes directly from the operating system, because an in-process generator would produce the same sequence in
+/// forked children.
 fn unique_id() -> Option<u128> {
     let random = rand::generate(&rand::SystemRandom::new()).ok()?;
     Some(u128::from_le_bytes(random.expose()))
 }
 
-/// A contender for a lock; made by [`Client::lock`](crate::Client::lock) and
+/// An operation that acquires a lock, created by [`Client::lock`](crate::Client::lock) or
 /// [`Election::campaign`](crate::Election::campaign).
 #[must_use = "nothing is locked until it is awaited"]
 pub struct Lock {
     backend: Backend,
     name: Bytes,
     value: Bytes,
-    /// Whether no other contender can have this value.
+    /// Whether `value` is guaranteed to differ from every other contender's value.
     is_unique: bool,
     ttl: Duration,
     wait: Duration,
@@ -88,35 +91,36 @@ impl Lock {
         }
     }
 
-    /// Sets how long the lock outlives a holder that has died or is cut off; [`LOCK_TTL_DEFAULT`] if it is not set. A holder
-    /// keeps its lock through an outage of up to about two thirds of this.
+    /// Sets the lock's time to live: how long it stays held after its holder dies or is partitioned from the cluster.
+    /// Defaults to [`LOCK_TTL_DEFAULT`]. A holder keeps its lock through outages of up to about two thirds of this
+    /// time.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// Sets how long to wait for the lock; without limit if it is not set. With zero there is one attempt. An attempt that
-    /// is under way at the end is completed, within the client's deadline.
+    /// Sets how long to wait for the lock. By default, the wait is unlimited. With a zero duration, exactly one attempt
+    /// is made. An attempt that is in flight when the wait expires is allowed to finish, within the client's deadline.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Sets the value of the lock's key, such as the holder's name. If it is not set, the value is a random text. Only by
-    /// that can a contender recognize its own put after an unknown outcome; with another value it waits until the put's
-    /// time to live has ended.
+    /// Sets the value stored at the lock's key, such as the holder's name. The default is a random string, which lets a
+    /// contender recognize its own put after an unknown outcome. With a custom value, the contender has to wait for
+    /// that put's time to live to expire instead.
     pub fn value(mut self, value: impl IntoValue) -> Self {
         self.value = value.into();
         self.is_unique = false;
         self
     }
 
-    /// Waits for the lock unless `stop` completes first; then the result is `None`. An attempt that is under way is
-    /// completed, and a lock that it has won is released before this returns. Dropping the future does the same in the
-    /// background, for which [`Client::close`](crate::Client::close) waits.
+    /// Waits for the lock, or returns `None` if `stop` completes first. An in-flight attempt is allowed to finish, and
+    /// if it acquires the lock, the lock is released before this method returns. Dropping the future does the same in
+    /// the background, which [`Client::close`](crate::Client::close) waits for.
     ///
     /// # Errors
-    /// As [`Client::lock`](crate::Client::lock) and [`LockGuard::release`].
+    /// Same as [`Client::lock`](crate::Client::lock) and [`LockGuard::release`].
     pub async fn unless(self, stop: impl Future<Output = ()>) -> Result<Option<LockGuard>> {
         let stop = stop.shared();
         let acquired = self.acquire(stop.clone()).await;
@@ -132,12 +136,14 @@ impl Lock {
         let mut unknown_at = None;
         let ttl = self.ttl;
         let acquired = self.contend(&mut unknown_at, stop).await;
-        // A put of unknown outcome may hold the lock for its time to live, whatever later attempts were told.
+        // A put with an unknown outcome may hold the lock until its time to live expires, regardless of the results of
+        // later attempts.
         let may_hold = unknown_at.is_some_and(|at| at.elapsed() < ttl);
         acquired.map_err(|error| if may_hold { error.with_outcome(Outcome::Unknown) } else { error })
     }
 
-    /// Tries until the wait is over or `stop` completes. Notes when an attempt last ended with an unknown outcome.
+    /// Tries to acquire the lock until the wait expires or `stop` completes. Records in `unknown_at` when an attempt
+    /// last finished with an unknown outcome.
     async fn contend(self, unknown_at: &mut Option<Instant>, stop: impl Future<Output = ()>) -> Result<LockGuard> {
         let began = Instant::now();
         let lock = Arc::new(self);
@@ -147,7 +153,8 @@ impl Lock {
         let mut is_uncertain = false;
 
         loop {
-            // In a task of its own: if the caller gives up meanwhile, the guard is dropped and releases the lock.
+            // Run the attempt in its own task. If the caller is cancelled meanwhile, the resulting guard is dropped and
+            // releases the lock.
             let contender = lock.clone();
             let attempt = lock.backend.releases().shield(async move { contender.attempt(is_uncertain).await });
             let error = match attempt.await {
@@ -175,7 +182,8 @@ impl Lock {
         }
     }
 
-    /// Tries once. `is_uncertain` says whether an earlier attempt may have taken the lock.
+    /// Makes one attempt to acquire the lock. `is_uncertain` indicates that an earlier attempt may already have
+    /// acquired it.
     async fn attempt(&self, is_uncertain: bool) -> Result<LockGuard> {
         let sent = Moment::now();
         let put = Put::new(self.backend.clone(), &self.name, self.value.clone())
@@ -192,7 +200,7 @@ impl Lock {
             Err(error) => error,
         };
 
-        // An attempt without an answer may have taken the lock. Only a unique value can prove that.
+        // An attempt that got no response may have acquired the lock. That can only be verified if the value is unique.
         let may_be_ours = error.outcome() == Outcome::Unknown || (is_uncertain && error.kind() == ErrorKind::Conflict);
         if self.is_unique
             && may_be_ours
@@ -205,14 +213,15 @@ impl Lock {
         Err(error)
     }
 
-    /// Renews a lock that this contender took some time ago, so that the guard begins with a whole time to live.
+    /// Renews a lock that this contender acquired some time ago, so that the returned guard starts with a full time to
+    /// live.
     async fn confirm(&self, token: Revision) -> Result<LockGuard> {
         let sent = Moment::now();
         let claim = self.claim(token, sent);
         let renewed = Renew::new(self.backend.with_claims(slice::from_ref(&claim)), &self.name, Some(self.ttl))
             .if_revision(token)
             .await;
-        // The put has happened even if the renewal fails, so only a conflict proves that the lock is not held.
+        // The put was applied even if the renewal fails, so only a conflict proves that the lock is not held.
         renewed.map_err(|error| {
             if error.kind() == ErrorKind::Conflict { error } else { error.with_outcome(Outcome::Unknown) }
         })?;
@@ -233,11 +242,12 @@ impl Lock {
         Error::not_applied(ErrorKind::Conflict, message).with_current(conflict.current()).with_key(&self.name)
     }
 
-    /// Waits until the lock may be free after this failure.
+    /// Waits until it is worth retrying after `failure`: until the lock may be free if it was held, and otherwise for a
+    /// random backoff.
     async fn wait_before_retry(&self, failure: &Error, watching: &mut Option<Watching>) -> Result<()> {
         let waited = match (failure.current(), watching.as_mut()) {
             (Some(held), Some(watching)) => wait_for_release(watching, held).await,
-            // The lock may be released before the watch has started, so another attempt follows at once.
+            // The lock may be released before the watch starts, so retry as soon as the watch is established.
             (Some(_), None) => Watch::new(self.backend.clone(), Keys::key(&self.name))
                 .keys_only()
                 .await
@@ -258,7 +268,8 @@ impl Lock {
     }
 }
 
-/// Waits until the key that was at revision `held` has gone, or may have.
+/// Waits until the lock key with revision `held` is deleted or expires, or until the watch resynchronizes and may have
+/// missed that event.
 async fn wait_for_release(watching: &mut Watching, held: Revision) -> Result<()> {
     while let Some(event) = watching.next().await {
         match event? {
