@@ -94,8 +94,8 @@ impl Group {
         &self.name
     }
 
-    /// Applies `verdict` to multiple deliveries, batching them into one command per partition. Returns the ids of the
-    /// deliveries that were already settled or redelivered.
+    /// Applies `verdict` to multiple deliveries, batching up to 128 deliveries from the same partition into each
+    /// command. Returns the ids of the deliveries that were already settled or redelivered.
     ///
     /// # Errors
     /// Fails with `NotFound` if the topic or the group doesn't exist. After an error, some of the deliveries may have
