@@ -1,6 +1,7 @@
-//! A local copy of a prefix, which a task keeps up to date from a watch.
+//! A local copy of the keys under a prefix, which a background task keeps up to date from a watch.
 //!
-//! Invariant: readers never see a listing that is under way. The task collects it aside, and swaps it in when it is whole.
+//! Invariant: readers never see a partial listing. The task builds each listing separately, and swaps it in once it is
+//! complete.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -19,13 +20,14 @@ use crate::model::{
     types::Entry,
 };
 
-/// The default of [`WatchMap::bytes_max`].
+/// The default for [`WatchMap::bytes_max`].
 const BYTES_MAX_DEFAULT: usize = 256 << 20;
-/// An entry counts with so many bytes beside its key and value.
+/// Overhead in bytes that each entry adds to the map's size, on top of its key and value.
 const ENTRY_BYTES: usize = 128;
 
 impl Client {
-    /// Keeps a local copy of the keys with a prefix. `.await` returns once it has them all.
+    /// Maintains a local copy of the keys under `prefix`. Awaiting the result completes once all existing keys are
+    /// loaded.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -38,13 +40,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the keys exceed [`WatchMap::bytes_max`]; otherwise as [`Client::watch`].
+    /// Fails with `Invalid` if the entries exceed [`WatchMap::bytes_max`]. Other errors are the same as for
+    /// [`Client::watch`].
     pub fn watched_map(&self, prefix: impl AsRef<[u8]>) -> WatchMap {
         WatchMap { watch: self.watch_prefix(prefix).initial(), bytes_max: BYTES_MAX_DEFAULT }
     }
 }
 
-/// A [`WatchedMap`] that has not started yet; made by [`Client::watched_map`].
+/// A builder for a [`WatchedMap`], created by [`Client::watched_map`].
 #[derive(Debug)]
 #[must_use = "nothing is watched until it is awaited"]
 pub struct WatchMap {
@@ -53,8 +56,9 @@ pub struct WatchMap {
 }
 
 impl WatchMap {
-    /// Sets the size above which the map stops following, with `Invalid`; 256 MiB by default. An entry counts with its key,
-    /// its value and 128 bytes. After a loss of history, two copies exist for a while.
+    /// Sets the maximum size of the map in bytes (256 MiB by default). If the map grows larger, it stops updating and
+    /// reports `Invalid`. Each entry counts as its key and value plus 128 bytes. After the watch loses history, two
+    /// copies of the map exist temporarily.
     pub fn bytes_max(mut self, bytes_max: usize) -> Self {
         self.bytes_max = bytes_max;
         self
@@ -80,10 +84,11 @@ impl IntoFuture for WatchMap {
     }
 }
 
-/// A local copy of the keys with a prefix. Its clones share one watch, which ends with the last of them.
+/// A local, automatically updated copy of the keys under a prefix. All clones share one watch, which is cancelled when
+/// the last clone is dropped.
 ///
-/// During an outage, and while it reads all keys again after a loss of history, it keeps the entries that it had. It lags behind
-/// the cluster, also behind this client's writes, and the writes of a transaction arrive one by one.
+/// The map keeps its previous entries during an outage, and while it reloads all keys after losing history. It lags
+/// behind the cluster, even for this client's own writes, and the writes of a transaction appear one at a time.
 #[derive(Clone)]
 pub struct WatchedMap {
     state: Receiver<State>,
@@ -99,27 +104,30 @@ impl fmt::Debug for WatchedMap {
 }
 
 impl WatchedMap {
-    /// The entry of a key, which includes the prefix.
+    /// Returns the entry for `key`, which must be the full key including the prefix.
     #[must_use]
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Entry> {
         self.state.borrow().contents.entries.get(key.as_ref()).cloned()
     }
 
-    /// All entries, as they are now. If the snapshot still exists at the next change, that change copies the map.
+    /// Returns a snapshot of all current entries. The map is copy-on-write: if the snapshot is still alive at the next
+    /// change, that change clones the map.
     #[must_use]
     pub fn snapshot(&self) -> Arc<BTreeMap<Bytes, Entry>> {
         self.state.borrow().contents.entries.clone()
     }
 
-    /// Waits for a change since the start, or since this method last returned. Several changes may count as one.
+    /// Waits until the map has changed since it was created, or since this method last returned. Multiple changes may
+    /// be coalesced into one notification.
     ///
     /// # Errors
-    /// Only if the map has stopped following for good: `Denied`, or `Invalid` if it has grown too large.
+    /// Only fails if the map has permanently stopped updating, with `Denied`, or with `Invalid` if it grew too large.
     pub async fn changed(&mut self) -> Result<()> {
         self.state.changed().await.map_err(|_| self.error().unwrap_or_else(ended))
     }
 
-    /// The reason why the copy may be out of date: the watch has ended, or has been failing for about 30 seconds.
+    /// Returns the reason the map may be stale, if any: its watch has terminated, or has been failing for about 30
+    /// seconds.
     #[must_use]
     pub fn error(&self) -> Option<Error> {
         let error = self.state.borrow().error.clone();
@@ -144,13 +152,13 @@ struct Contents {
 }
 
 impl Contents {
-    /// Writes or removes an entry, and returns the new size.
+    /// Inserts or removes an entry, and returns the new total size in bytes.
     fn set(&mut self, key: &[u8], entry: Option<Entry>) -> usize {
         let bytes = |entry: &Entry| key.len() + entry.value.len() + ENTRY_BYTES;
         self.bytes += entry.as_ref().map_or(0, bytes);
         let entries = Arc::make_mut(&mut self.entries);
         let old = match entry {
-            // Without the copies, one small entry would keep the whole response alive in which it came.
+            // Copy the key and value, or one small entry would keep its whole response buffer alive.
             Some(entry) => entries
                 .insert(Bytes::copy_from_slice(key), Entry { value: Bytes::copy_from_slice(&entry.value), ..entry }),
             None => entries.remove(key),
@@ -162,7 +170,7 @@ impl Contents {
 
 struct Copier {
     published: Sender<State>,
-    /// The entries of a listing that is under way.
+    /// The entries collected so far while a full listing of the keys is in progress.
     listing: Option<Contents>,
     bytes_max: usize,
 }
@@ -216,7 +224,7 @@ impl Copier {
         Ok(())
     }
 
-    /// Wakes no reader, because no entry changes.
+    /// Sets or clears the map's error without notifying readers, since no entry changes.
     fn set_error(&self, error: Option<Error>) {
         self.published.send_if_modified(|state| {
             state.error = error;

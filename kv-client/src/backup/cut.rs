@@ -1,4 +1,5 @@
-//! Drives the [cuts](kv_core::backup) of one backup over the network.
+//! Drives a backup's [cuts](kv_core::backup) over the network. A cut is a set of log positions, one per shard, that
+//! together form the backup's point in time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,29 +23,31 @@ use super::{
     round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
 };
 
-/// The patience begins anew after so many attempts that came as far as the hold. Each has held writes up.
+/// Maximum number of times that a failed cut attempt restarts the retry timeout because it reached the hold step. The
+/// limit exists because each such attempt pauses writes.
 const HELD_ATTEMPTS_MAX: usize = 8;
 
-/// A complete cut. The nodes keep its files for a minute.
+/// A completed backup cut: a consistent checkpoint of every shard. The nodes retain its files for one minute.
 pub(super) struct CompletedCut {
     pub(super) id: CutId,
-    /// The marks of all shards were made between these times.
+    /// The time range within which all shards' checkpoint marks were created.
     pub(super) span: Range<SystemTime>,
     pub(super) parts: BTreeMap<ShardId, ShardCut>,
 }
 
-/// The cuts of one backup.
+/// Creates and releases the cuts (consistent checkpoints of all shards) for one backup.
 #[derive(Default)]
 pub(super) struct CutDriver {
-    /// The steps that end the last cut.
+    /// The id of the latest cut, and the calls that release it on the nodes.
     releases: Mutex<Option<(CutId, Vec<Call>)>>,
-    /// The nodes without which a round of that cut has ended.
+    /// Nodes that hadn't responded by the end of one of the latest cut's rounds.
     stragglers: Mutex<BTreeSet<NodeId>>,
     longest_hold: Mutex<Duration>,
 }
 
 impl CutDriver {
-    /// Makes attempts until one is complete, or they have failed for the client's patience.
+    /// Creates a backup cut, retrying until an attempt completes or the attempts have been failing for the client's
+    /// retry timeout.
     pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<CompletedCut> {
         let timeout_micros = nodes.patience.as_micros() as u64;
         let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), timeout_micros)))?;
@@ -58,7 +61,8 @@ impl CutDriver {
             };
             self.release(nodes).await;
 
-            // The patience counts from the first failure, since one attempt may take far longer.
+            // The retry timeout starts at the first failure, because a single attempt can take much longer than the
+            // timeout.
             let has_held = cut.held_micros() > 0;
             held_attempts += usize::from(has_held);
             if cut.may_hold_longer() || (has_held && held_attempts <= HELD_ATTEMPTS_MAX) {
@@ -102,7 +106,7 @@ impl CutDriver {
         }
     }
 
-    /// Frees all that the nodes hold for the last cut.
+    /// Releases everything that the nodes retain for the latest cut.
     pub(super) async fn release(&self, nodes: &Nodes) {
         let Some((id, calls)) = lock(&self.releases).take() else { return };
         let stragglers = std::mem::take(&mut *lock(&self.stragglers));
@@ -110,7 +114,7 @@ impl CutDriver {
         join(nodes.run(id, doubtful, STRAGGLER_WAIT), nodes.run(id, others, CLEAN_UP_WAIT)).await;
     }
 
-    /// No cut has held writes back for longer.
+    /// Returns the longest time for which any of this backup's cuts paused writes.
     pub(super) fn longest_hold(&self) -> Duration {
         *lock(&self.longest_hold)
     }

@@ -1,4 +1,4 @@
-//! Reads the entries of a backup that is proven.
+//! Reads entries from a verified backup.
 
 use std::{future::ready, ops::Range, sync::Arc, time::Duration};
 
@@ -22,25 +22,27 @@ use super::{
     verify::{Verified, corruption_error},
 };
 
-/// A batch of entries ends once it has so many bytes. With one more entry it still fits into a transaction.
+/// Size in bytes at which a batch of entries is flushed. It is small enough that the batch still fits in a transaction
+/// after one more entry.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// Picks entries by their keys and values.
+/// A predicate that selects backup entries by key and value.
 pub(super) type Filter = Arc<dyn Fn(&[u8], &Bytes) -> bool + Send + Sync>;
 
 impl Verified {
-    /// The entries of some keys, in batches. They come shard by shard, so they are not in the order of their keys.
-    /// Revisions are those of the cluster that was backed up.
+    /// Returns the backup's entries for `keys`, in batches. Entries are returned shard by shard, so they are not in key
+    /// order. Their revisions are those of the cluster that was backed up.
     pub fn scan(&self, keys: Keys) -> BoxStream<'_, Result<Vec<KeyEntry>>> {
         self.store.tracker.begin("reading", self.backup.stored_bytes);
         let wants: Filter = Arc::new(move |key, _| keys.contains(key));
         stream::iter(self.all_shards()).flat_map(move |at| self.batches(at, &wants)).boxed()
     }
 
-    /// The entry of one key. It reads only that key's shard.
+    /// Returns the backup's entry for `key`, reading only that key's shard.
     ///
     /// # Errors
-    /// If the store fails. `Damaged` if the key's shard is left out, or that which was deciding a write of it.
+    /// Fails if the store fails. Fails with `Damaged` if a required shard was left out as corrupt: either the key's own
+    /// shard, or the primary shard of a transaction that was writing the key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>> {
         let at = self.shard_of(key)?;
         let decides = |primary: &usize| {
@@ -61,7 +63,7 @@ impl Verified {
         0..self.backup.manifest.shards.len()
     }
 
-    /// The place in the manifest of the shard that has a key.
+    /// Returns the index in the manifest of the shard that owns `key`.
     pub(super) fn shard_of(&self, key: &[u8]) -> Result<usize> {
         let position = ring::position(Key::new(key.to_vec())?.as_bytes()).0;
         let shards = &self.backup.manifest.shards;
@@ -70,7 +72,8 @@ impl Verified {
         Ok(at.expect("the arcs of a manifest cover the ring"))
     }
 
-    /// The entries of a shard that a filter picks. A shard that is left out has none.
+    /// Streams the entries that match `wants` from the shard at manifest index `at`, in batches. The stream is empty
+    /// for a shard that was left out as corrupt.
     pub(super) fn batches(&self, at: usize, wants: &Filter) -> BoxStream<'_, Result<Vec<KeyEntry>>> {
         if self.corrupt_shards.contains(&at) || self.backup.manifest.shards[at].arc.is_none() {
             self.store.tracker.add(self.backup.manifest.shards[at].stored_bytes() as usize);
@@ -102,7 +105,7 @@ impl Verified {
     }
 }
 
-/// Collects entries on the reader's thread.
+/// Groups entries into batches on the blocking reader thread, and sends the batches to a channel.
 struct Batcher {
     batch: Vec<KeyEntry>,
     bytes: usize,
@@ -111,7 +114,7 @@ struct Batcher {
 
 impl Batcher {
     fn push(&mut self, BackupEntry { key, entry, ttl }: BackupEntry) {
-        // Copies, since each small entry could keep a whole buffer of the reader alive.
+        // Copy the key and value, or each small entry could keep one of the reader's buffers alive.
         let key = Bytes::copy_from_slice(key.as_bytes());
         let value = Bytes::copy_from_slice(entry.value.as_bytes());
         self.bytes += key.len() + value.len();
@@ -125,7 +128,7 @@ impl Batcher {
     fn flush(&mut self) {
         self.bytes = 0;
         if !self.batch.is_empty() {
-            // If nobody listens any more, the download ends with its next range.
+            // If the receiver was dropped, the download stops when it fetches its next range.
             let _unheard = self.sender.blocking_send(std::mem::take(&mut self.batch));
         }
     }

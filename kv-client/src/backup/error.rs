@@ -1,25 +1,25 @@
-//! Why a backup or a restore has failed.
+//! Errors from backup and restore operations.
 
-/// The result of a call on backups.
+/// The result type of backup and restore operations.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A failed call on backups. Earlier backups stay whole, and the same call may be made again.
+/// An error from a backup or restore operation. Existing backups remain intact, and the operation can be retried.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The cluster refuses, or does not answer.
+    /// The cluster rejected a request or didn't respond.
     #[error(transparent)]
     Cluster(#[from] kv_client::Error),
-    /// The store refuses, is full, does not answer, or another backup is writing to it.
+    /// The backup store rejected a request, is full, didn't respond, or is locked by another backup.
     #[error("{0}")]
     Store(String),
-    /// A file of the backup is missing or has changed. Take another backup.
+    /// One of the backup's files is missing or corrupt. Use a different backup.
     #[error("{0}")]
     Damaged(String),
-    /// Correct the URL, the key, the choice of the backup, or that of the cluster.
+    /// The URL, the key, the selected backup or the target cluster is wrong and must be corrected.
     #[error("{0}")]
     Invalid(String),
-    /// [`Tracker::interrupt`](super::Tracker::interrupt) was called.
+    /// The operation was cancelled by [`Tracker::interrupt`](super::Tracker::interrupt).
     #[error("interrupted")]
     Interrupted,
 }

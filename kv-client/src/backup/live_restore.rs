@@ -1,7 +1,7 @@
-//! Restores some keys into a cluster that goes on serving, by the puts of an ordinary client.
+//! Restores selected keys into a live cluster, using ordinary client puts.
 //!
-//! A first pass over the backup makes a [`Plan`]: it finds the topics and blobs that can be written whole, and compares the
-//! other keys with the cluster's. A second pass writes.
+//! A first pass over the backup builds a [`Plan`]: it finds the topics and blobs that can be restored in full, and
+//! compares the other keys with the cluster. A second pass writes the keys.
 
 use std::{
     ops::Range,
@@ -25,21 +25,22 @@ use super::{
     verify::Verified,
 };
 
-/// So many batches of up to 128 puts are under way at once, from each shard that is read.
+/// Maximum number of in-flight write batches for each backup shard being read. A batch has up to 128 puts.
 const CONCURRENT_BATCHES_MAX: usize = 2;
-/// So many gets are. Each may return 1 MiB.
+/// Maximum number of concurrent gets per shard. Each response can be up to 1 MiB.
 const CONCURRENT_GETS_MAX: usize = 32;
-/// A preview names so many keys.
+/// Maximum number of example keys in a restore preview.
 const EXAMPLES_MAX: usize = 10;
 
 const TICKETS: &[u8] = b"tickets/";
 const TICKETS_LEFT_OUT: &str = "the tickets of WebSockets are left out, since some may have been revoked; \
     to bring them back, restore the prefix tickets/ from the same backup";
 
-/// The keys that a restore into a serving cluster writes.
+/// Selects the keys to restore into a live cluster.
 ///
-/// A topic is restored only if all of it is selected and the cluster lacks it. The key of a blob, `blobs/BUCKET/o/NAME`,
-/// selects its pieces too. The tickets of socket servers are selected only by a prefix or key that begins with `tickets/`.
+/// A topic is only restored if all its keys are selected and it doesn't exist in the cluster. Selecting a blob's key,
+/// `blobs/BUCKET/o/NAME`, also selects its pieces. WebSocket tickets are only selected by a prefix or key that starts
+/// with `tickets/`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Selection {
@@ -49,22 +50,24 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// All keys with a prefix.
+    /// Selects all keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self { bytes: Bytes::copy_from_slice(prefix.as_ref()), is_one_key: false, only_missing: false }
     }
 
-    /// One key.
+    /// Selects a single key.
     pub fn key(key: impl AsRef<[u8]>) -> Self {
         Self { is_one_key: true, ..Self::prefix(key) }
     }
 
-    /// Only those of them that the cluster lacks. Each put has that as its condition, so applications may go on writing.
+    /// Restricts the selection to keys that don't exist in the cluster. Each put is conditional on the key being
+    /// absent, so applications can keep writing during the restore.
     pub fn only_missing(self) -> Self {
         Self { only_missing: true, ..self }
     }
 
-    /// Whether this is the key of a ticket that nobody has asked for. An application's own keys there are no SHA-256.
+    /// Returns whether `key` is a WebSocket ticket that wasn't explicitly selected. Tickets are named by a SHA-256
+    /// hash, which distinguishes them from an application's own keys under `tickets/`.
     pub(super) fn excludes_ticket(&self, key: &[u8]) -> bool {
         let is_hash = |name: &[u8]| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
         key.strip_prefix(TICKETS).is_some_and(is_hash) && !self.bytes.starts_with(TICKETS)
@@ -75,21 +78,23 @@ impl Selection {
     }
 }
 
-/// The changes that a restore into a serving cluster would make now.
+/// A summary of the changes that a restore into a live cluster would currently make.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Preview {
-    /// The number of the backup's keys that are selected, and not left out.
+    /// Number of selected keys in the backup, excluding those that are left out.
     pub keys: u64,
-    /// How many of them the cluster lacks.
+    /// Number of selected keys that don't exist in the cluster.
     pub missing: u64,
-    /// How many of them have another value in the cluster, and would lose it.
+    /// Number of selected keys that have a different value in the cluster, which would be overwritten.
     pub overwritten: u64,
-    /// Up to ten of those.
+    /// Up to ten of the keys that would be overwritten.
     pub examples: Vec<Bytes>,
-    /// How many others have the same value, but a time to live in the cluster or in the backup. They get the backup's.
+    /// Number of selected keys that have the same value in the cluster and the backup, but a time to live in either.
+    /// These keys get the backup's time to live.
     pub other_ttls: u64,
-    /// A sentence for each topic and each blob that is selected, but can't be written whole, and one for the tickets.
+    /// One explanatory message for each selected topic or blob that can't be restored in full, and one if WebSocket
+    /// tickets are skipped.
     pub left_out: Vec<String>,
 }
 
@@ -102,7 +107,7 @@ impl Preview {
     }
 }
 
-/// A restore into a serving cluster that is ready to write; made by [`Verified::plan`].
+/// A planned restore into a live cluster that is ready to run, created by [`Verified::plan`].
 #[derive(Debug)]
 pub struct Plan {
     verified: Verified,
@@ -111,38 +116,39 @@ pub struct Plan {
     preview: Preview,
 }
 
-/// The result of a restore into a serving cluster.
+/// The result of a restore into a live cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The number of keys that were written.
+    /// Number of keys that the restore wrote.
     pub written: u64,
-    /// A sentence for each topic and each blob that the plan had, but that a client has changed meanwhile.
+    /// One explanatory message for each topic or blob that was in the plan, but was skipped because a client changed it
+    /// in the meantime.
     pub left_out: Vec<String>,
 }
 
 impl Verified {
-    /// Compares the selected keys of the backup with those of a cluster. Changes nothing.
+    /// Plans a restore by comparing the selected keys in the backup with the cluster. Nothing is modified.
     ///
     /// # Errors
-    /// If the cluster or the store fails.
+    /// Fails if the cluster or the store fails.
     pub async fn plan(&self, client: &Client, selection: Selection) -> Result<Plan> {
         self.store.tracker.run(Box::pin(self.make_plan(client, selection, true))).await
     }
 
-    /// The [`Plan::preview`] for the keys with a prefix.
+    /// Returns the [`Plan::preview`] for restoring the keys under `prefix`.
     ///
     /// # Errors
-    /// If the cluster or the store fails.
+    /// Fails if the cluster or the store fails.
     pub async fn preview(&self, client: &Client, prefix: &[u8]) -> Result<Preview> {
         Ok(self.plan(client, Selection::prefix(prefix)).await?.preview)
     }
 
-    /// [Restores](Plan::restore) the keys with a prefix without a preview, and returns their number. Each topic or blob
-    /// that it leaves out brings a [warning](super::Tracker::take_warnings).
+    /// [Restores](Plan::restore) the keys under `prefix` without a preview, and returns the number of keys written.
+    /// Each topic or blob that is skipped produces a [warning](super::Tracker::take_warnings).
     ///
     /// # Errors
-    /// As [`Plan::restore`]. `Invalid` if all that has the prefix is left out.
+    /// Same as [`Plan::restore`]. Also fails with `Invalid` if everything under the prefix is skipped.
     pub async fn restore_prefix(&self, client: &Client, prefix: &[u8]) -> Result<u64> {
         let plan = self.store.tracker.run(Box::pin(self.make_plan(client, Selection::prefix(prefix), false))).await?;
         let Restored { written, left_out } = plan.restore(client).await?;
@@ -187,8 +193,8 @@ impl Verified {
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }
 
-    /// Reads shards, and chooses the whole topics and blobs among some keys. If `gives_others`, the work gets all other
-    /// entries of these keys.
+    /// Reads `shards` to find the topics and blobs within `keys` that are complete. If `gives_others` is set, all other
+    /// entries within `keys` are passed to `work`.
     pub(super) async fn catalog<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,
@@ -207,7 +213,8 @@ impl Verified {
         Ok(std::mem::take(&mut *lock(&catalog)).choose())
     }
 
-    /// Reads several shards at once, and works on so many batches of each at once.
+    /// Reads several shards concurrently and calls `work` on each batch of entries, with up to `at_once` concurrent
+    /// calls per shard.
     async fn each_batch<F: Future<Output = Result<()>>>(
         &self,
         shards: Range<usize>,
@@ -251,20 +258,21 @@ async fn compare(client: &Client, entry: KeyEntry, only_missing: bool, preview: 
 }
 
 impl Plan {
-    /// The changes that it would have made when it was planned.
+    /// Returns the changes that the restore would have made at the time it was planned.
     #[must_use]
     pub fn preview(&self) -> &Preview {
         &self.preview
     }
 
-    /// Writes the keys over those of the cluster. Keys that the backup lacks stay. Clients see the keys come one by one,
-    /// and each topic and blob at once.
+    /// Writes the selected keys to the cluster, overwriting existing values. Keys that aren't in the backup are left
+    /// alone. Clients see ordinary keys appear one at a time, while each topic and blob appears atomically.
     ///
-    /// The client's user must be able to write the keys. For a backup of another cluster it must be an administrator
-    /// too, since revisions first leap above those of that cluster.
+    /// The client's user needs write permission for the keys. If the backup is from a different cluster, the user must
+    /// also be an administrator, because revisions are first bumped above that cluster's.
     ///
     /// # Errors
-    /// If the cluster or the store fails. Some keys may be written then, and the same plan may be restored again.
+    /// Fails if the cluster or the store fails. Some keys may have been written by then, and the same plan can be run
+    /// again.
     pub async fn restore(&self, client: &Client) -> Result<Restored> {
         self.verified.store.tracker.run(Box::pin(self.write(client))).await
     }

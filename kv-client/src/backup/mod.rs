@@ -1,7 +1,8 @@
-//! Backups of a running cluster in a directory or an object store, and their restore. It needs the feature `backup`.
+//! Backs up a running cluster to a directory or an object store, and restores those backups. Requires the `backup`
+//! feature.
 //!
-//! A backup has every sync write that was acknowledged before it began, and each transaction whole or not at all. This
-//! process fetches the files from the nodes, and alone opens the store.
+//! A backup contains every sync write that was acknowledged before the backup started, and never contains a partial
+//! transaction. The calling process fetches the files from the nodes, and is the only process that accesses the store.
 //!
 //! ```no_run
 //! # async fn example(old: kv_client::Client, new: kv_client::Client) -> kv_client::backup::Result<()> {
@@ -17,7 +18,8 @@
 //! # }
 //! ```
 
-// `kv` compiles this module as a part of itself, so it reaches the client only through the paths of `kv_client`.
+// The `kv` binary compiles this module as one of its own, so the module must refer to the client through `kv_client`
+// paths.
 mod cut;
 mod entries;
 mod error;
@@ -51,5 +53,6 @@ pub use self::{
     verify::Verified,
 };
 
-/// Time to free the store and the nodes. Both do that by themselves within a minute.
+/// Timeout for releasing the store's lock and the nodes' resources. If it elapses, both are released automatically
+/// within a minute.
 const CLEAN_UP_WAIT: Duration = Duration::from_secs(5);

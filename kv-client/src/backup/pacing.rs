@@ -1,7 +1,9 @@
-//! Paces the batches of a restore, so that an overloaded shard gets few bytes twice, and never lies idle for long.
+//! Congestion control for restore writes. The goal is to resend little data to an overloaded shard, without leaving the
+//! shard idle for long.
 //!
-//! After a refusal, one batch of the shard probes with a single put, and the others wait. Once the probe is written,
-//! half as many batches as before may be under way. That window then grows again, as TCP's does.
+//! After a rejection, one of the shard's batches probes it with a single put while the others wait. Once the probe
+//! succeeds, half as many batches as before may be in flight. That window then grows again, like TCP's congestion
+//! window.
 
 use std::{
     collections::BTreeMap,
@@ -19,18 +21,21 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// With fewer batches under way, a shard would have none to take while it syncs.
+/// Minimum congestion window, in batches. With fewer in flight, a shard would have no batch to accept while it is
+/// fsyncing.
 const WINDOW_MIN: f64 = 2.0;
 
-/// The windows of all shards.
+/// The congestion window for each shard that a restore writes to.
 #[derive(Default)]
 pub(super) struct Pacing(Mutex<BTreeMap<ShardId, Arc<Gate>>>);
 
 impl Pacing {
-    /// Writes puts to a shard with `send`, and takes those that are written out of the list.
+    /// Writes `puts` to a shard using `send`, within the shard's congestion window. Puts are removed from the list as
+    /// they succeed.
     ///
     /// # Errors
-    /// Any error of `send`, but `Overloaded` only once the shard has completed no batch for `patience`.
+    /// Returns any error from `send`, except that `Overloaded` is retried until the shard has completed no batch for
+    /// `timeout`.
     pub(super) async fn write<P: Clone, A, F: Future<Output = Result<A, Error>>>(
         &self,
         shard: ShardId,
@@ -64,10 +69,11 @@ impl Pacing {
     }
 }
 
-/// Lets the batches of one shard pass in the order of their arrival.
+/// Admits one shard's batches in FIFO order, subject to the shard's congestion window.
 #[derive(Default)]
 struct Gate {
-    /// The batch that passes next holds this, and alone waits for `left`.
+    /// Queues the waiting batches. The batch at the front holds this mutex, and is the only one that waits on the
+    /// `left` notification.
     line: tokio::sync::Mutex<()>,
     left: Notify,
     state: Mutex<State>,
@@ -76,11 +82,11 @@ struct Gate {
 #[derive(Default)]
 struct State {
     in_flight: u32,
-    /// The time at which the last batch was written to its end.
+    /// When a batch for this shard was last written completely.
     completed_at: Option<Instant>,
-    /// Most batches under way; `None` before the first refusal.
+    /// Maximum number of in-flight batches, or `None` (unlimited) until the shard first rejects a batch.
     window: Option<f64>,
-    /// The pause before each probe, while the shard refuses.
+    /// The delay before each probe. It is only set while the shard is rejecting writes.
     probe_after: Option<Duration>,
 }
 
@@ -106,7 +112,7 @@ impl Gate {
     }
 }
 
-/// The right to send one batch or probe.
+/// A permit to send one batch or probe to a shard.
 struct Permit<'a> {
     gate: &'a Gate,
     probe_after: Option<Duration>,
@@ -124,7 +130,7 @@ impl Permit<'_> {
 
     fn record_rejection(self, error: &Error) {
         let mut state = lock(&self.gate.state);
-        // The batches that were sent together are refused together, which counts once.
+        // Batches that were sent together are rejected together, so only halve the window once.
         if state.probe_after.replace(overload_pause(error)).is_none() {
             state.window = Some(WINDOW_MIN.max(f64::from(state.in_flight) / 2.0));
         }
@@ -160,7 +166,7 @@ mod tests {
         let began = Instant::now();
         let sent = &Cell::new(0);
         let written = &RefCell::new(Vec::new());
-        // The shard takes 25,000 puts every two seconds.
+        // The shard accepts 25,000 puts every two seconds.
         let send = |puts: Vec<u64>| async move {
             sent.set(sent.get() + puts.len());
             sleep(Duration::from_millis(1)).await;

@@ -1,12 +1,15 @@
-//! Restores a whole backup into an empty cluster, whatever its nodes and shards.
+//! Restores a full backup into an empty cluster, which can have any number of nodes and shards.
 //!
-//! 1. The meta shard notes the restore. From then on only the same backup goes on with it.
-//! 2. Every shard closes to writes. Only now a scan can prove that the cluster is empty; otherwise the restore ends.
-//! 3. Every shard closes to reads too, and its revisions leap above all that the old cluster can have given.
-//! 4. Several of the backup's shards are written at once. The meta shard notes each once it and all before it are written.
-//! 5. Every shard opens, and the meta shard notes the end.
+//! 1. The meta shard records the restore. From then on, the restore can only be continued with the same backup.
+//! 2. Every shard starts rejecting writes. Only then can a scan prove that the cluster is empty. If it isn't, the
+//!    restore is aborted.
+//! 3. Every shard also starts rejecting reads, and bumps its revisions above any that the old cluster could have
+//!    issued.
+//! 4. Several of the backup's shards are written concurrently. The meta shard records a shard as done once it and all
+//!    earlier shards are written.
+//! 5. Every shard reopens, and the meta shard records that the restore finished.
 //!
-//! Each step may be repeated, so a restore that was interrupted goes on from the last note.
+//! Each step is idempotent, so an interrupted restore resumes from its last recorded progress.
 
 use std::{
     collections::BTreeMap,
@@ -40,30 +43,32 @@ use super::{
     verify::Verified,
 };
 
-/// So many notes are under way at once, and so many batches of entries from each shard that is read.
+/// Maximum number of concurrent requests that record restore progress on shards. Also the maximum number of in-flight
+/// write batches for each backup shard being read.
 const CONCURRENCY_MAX: usize = 16;
 
-/// Checks that a cluster would take a whole backup now, which is quicker than to verify that. Changes nothing.
+/// Checks that the cluster would currently accept a full restore of `backup`, without modifying anything. This is
+/// faster than verifying the backup.
 ///
 /// # Errors
-/// As [`Verified::restore`].
+/// Same as [`Verified::restore`].
 pub async fn check_restore(client: &Client, backup: &Backup) -> Result<()> {
     next_restore(client, &Nodes::of(client).await?, backup).await.map(drop)
 }
 
-/// Gives up the restore that is under way, and opens the cluster with the keys that were written so far. Returns false
-/// if none was under way.
+/// Cancels the restore in progress, and reopens the cluster with the keys written so far. Returns `false` if no restore
+/// was in progress.
 ///
 /// # Errors
-/// If the cluster refuses, or does not answer.
+/// Fails if the cluster rejects a request or doesn't respond.
 pub async fn cancel_restore(client: &Client) -> Result<bool> {
     let nodes = Nodes::of(client).await?;
-    // First, so that the other shards open even if one has no leader.
+    // Cancel the meta shard's restore first, so that the other shards reopen even if one has no leader.
     let last = last_restore(&nodes).await?;
     if last.is_running() {
         cancel(&nodes, last).await?;
     }
-    // After a recovery the meta shard may not know of a restore that still closes a shard.
+    // After a recovery, a shard may still be closed by a restore that the meta shard has no record of.
     let mut running = record_on_all_shards(&nodes, Restore::default(), 0).await?;
     running.retain(Restore::is_running);
     running.sort_by_key(|restore| (restore.number, restore.backup));
@@ -75,15 +80,15 @@ pub async fn cancel_restore(client: &Client) -> Result<bool> {
 }
 
 impl Verified {
-    /// Restores all keys into a cluster that has none, or goes on with that. Returns the number of keys that this call
-    /// has written. The client's user must be an administrator who may write all keys.
+    /// Restores all keys into an empty cluster, or resumes an interrupted restore of this backup. Returns the number of
+    /// keys written by this call. The client's user must be an administrator with write permission for all keys.
     ///
-    /// Of a [salvaged](super::Store::salvage) backup it leaves out each topic and blob that has lost a part, with a
+    /// For a [salvaged](super::Store::salvage) backup, topics and blobs with missing parts are skipped, each with a
     /// [warning](super::Tracker::take_warnings).
     ///
     /// # Errors
-    /// `Invalid` if the cluster has keys, or restores another backup. Once a restore has begun, the cluster serves no
-    /// client until this call succeeds, or [`cancel_restore`] does.
+    /// Fails with `Invalid` if the cluster isn't empty or is restoring a different backup. Once a restore has started,
+    /// the cluster doesn't serve clients until this call or [`cancel_restore`] succeeds.
     pub async fn restore(&self, client: &Client) -> Result<u64> {
         let mut verified = self.clone();
         verified.leave_out_torn_parts().await?;
@@ -113,20 +118,21 @@ impl Verified {
         end(&nodes, restore).await.map(|()| written)
     }
 
-    /// Has the meta shard note that so many shards are written, from the first on.
+    /// Records in the meta shard that the backup's first `count` shards have been written.
     async fn record_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
-        // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
+        // Don't record progress for a salvaged backup. Someone may repair the files and resume with the full backup,
+        // and that run must not skip any shard.
         if !self.corrupt_shards.is_empty() {
             return Ok(());
         }
         advance(nodes, Restore { progress: Restore::WRITING + count as u64, ..restore }).await
     }
 
-    /// Adds to [`Self::left_out`] each topic and blob that has lost a part with a damaged shard, as [`Self::restore`] would
-    /// leave them out. If a shard is damaged, it reads the backup once more.
+    /// Finds the topics and blobs that lost parts to a corrupt shard, which [`Self::restore`] would skip, and adds them
+    /// to [`Self::left_out`]. If any shard is corrupt, this reads the whole backup again.
     ///
     /// # Errors
-    /// If the store fails.
+    /// Fails if the store fails.
     pub async fn leave_out_torn_parts(&mut self) -> Result<()> {
         if self.corrupt_shards.is_empty() || self.whole_parts.is_some() {
             return Ok(());
@@ -138,7 +144,8 @@ impl Verified {
         Ok(())
     }
 
-    /// Returns the number of its keys.
+    /// Writes the entries of the backup shard at manifest index `at` to the cluster. Returns the number of keys
+    /// written.
     async fn restore_shard(
         &self,
         nodes: &Nodes,
@@ -156,11 +163,11 @@ impl Verified {
         writes.try_fold(0, |all, keys| ready(Ok(all + keys))).await
     }
 
-    /// Begins [`Self::restore`]: closes the cluster to writes, and proves it empty. Call it before [`Self::restore_users`], so that
-    /// a cluster which refuses the keys gets no users.
+    /// Performs the first steps of [`Self::restore`]: closes the cluster to writes and verifies that it is empty. Call
+    /// this before [`Self::restore_users`], so that users aren't restored into a cluster that would reject the keys.
     ///
     /// # Errors
-    /// As [`Self::restore`].
+    /// Same as [`Self::restore`].
     pub async fn begin_restore(&self, client: &Client) -> Result<()> {
         self.store.tracker.run(Box::pin(async { self.close(client, &Nodes::of(client).await?).await.map(drop) })).await
     }
@@ -174,7 +181,8 @@ impl Verified {
         Ok(restore)
     }
 
-    /// Makes the revisions and write tokens of a serving cluster differ from those of the backup's, by a restore that has ended.
+    /// Bumps a live cluster's revisions, so that its revisions and write tokens can't collide with those of the
+    /// backup's cluster. This is done by recording an already finished restore on every shard.
     pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
         let mut restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
@@ -183,14 +191,14 @@ impl Verified {
         }
         let number = restores.iter().map(|restore| restore.number).max().unwrap_or(0).saturating_add(1);
         let ended = Restore { number, backup: 0, progress: Restore::ENDED };
-        // The meta shard decides between this and a whole restore that begins now.
+        // The meta shard serializes this with a full restore that starts at the same time.
         match record_on_shard(nodes, META_SHARD, ended, 0).await?.1 {
             other if other.is_running() => Err(conflicting_restore_error(other)),
             _ => record_on_all_shards(nodes, ended, self.floor()).await.map(drop),
         }
     }
 
-    /// A revision above all that the backup's cluster can have given, also after the backup.
+    /// Returns a revision higher than any that the backup's cluster could have issued, even after the backup was taken.
     fn floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -205,8 +213,8 @@ impl Verified {
     }
 }
 
-/// Writes `jobs` shards at once, and returns the sum of their keys. Once a shard and all before it are written, it gives
-/// their count to `record_written`.
+/// Writes `shards` with up to `jobs` running concurrently, and returns the total number of keys written. Whenever a
+/// shard and all earlier ones are complete, calls `record_written` with the number of completed shards.
 async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result<()>>>(
     shards: Range<usize>,
     jobs: usize,
@@ -216,7 +224,7 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
     let mut count = shards.start;
     let mut all_keys = 0;
 
-    // The results come in the order of the shards, so no note passes one that is still being written.
+    // Results arrive in shard order, so the recorded progress never passes a shard that is still being written.
     let mut writes = pin!(stream::iter(shards).map(write).buffered(jobs));
     while let Some(keys) = writes.try_next().await? {
         all_keys += keys;
@@ -226,18 +234,19 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
     Ok(all_keys)
 }
 
-/// The restore of this backup that is under way, or else a new one.
+/// Returns the in-progress restore of `backup` if there is one, or otherwise a new restore. Fails if the cluster isn't
+/// empty or a conflicting restore is in progress.
 async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<Restore> {
     let id = u64::from_str_radix(&backup.id, 16).unwrap_or_default();
     let mut highest = 0;
     if !last_restore(nodes).await?.is_running() {
-        // A cluster that is plainly in use is not closed, not even for a moment.
+        // Check first, so that a cluster that is obviously in use is never closed, even briefly.
         check_empty(client, nodes, backup).await?;
-        // After a recovery a shard may know a later restore than the meta shard.
+        // After a recovery, a shard may have a record of a later restore than the meta shard has.
         let restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         highest = restores.iter().map(|restore| restore.number).max().unwrap_or(0);
     }
-    // Read again: a restore that has begun meanwhile must not be replaced by a higher number.
+    // Read again, so that a restore that started in the meantime isn't superseded by a higher restore number.
     match last_restore(nodes).await? {
         last if !last.is_running() => {
             Ok(Restore { number: highest.max(last.number).saturating_add(1), backup: id, progress: Restore::CHECKING })
@@ -247,7 +256,8 @@ async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result
     }
 }
 
-/// Closes all shards to writes. Opens them again if a client has written before that.
+/// Closes all shards to writes and checks that the cluster is empty. If a client wrote a key before that, reopens the
+/// shards and fails.
 async fn close_if_empty(client: &Client, nodes: &Nodes, restore: Restore, backup: &Backup) -> Result<()> {
     advance(nodes, restore).await?;
     record_on_all_shards(nodes, restore, 0).await?;
@@ -283,7 +293,7 @@ fn conflicting_restore_error(Restore { backup, progress, .. }: Restore) -> Error
     })
 }
 
-/// Has the meta shard note the progress, and checks that this is still the restore under way.
+/// Records the restore's progress in the meta shard, and fails if this is no longer the active restore.
 async fn advance(nodes: &Nodes, restore: Restore) -> Result<()> {
     let (_, noted) = record_on_shard(nodes, META_SHARD, restore, 0).await?;
     let is_same = (noted.number, noted.backup) == (restore.number, restore.backup);
@@ -305,7 +315,8 @@ async fn end(nodes: &Nodes, restore: Restore) -> Result<()> {
     record_on_shard(nodes, META_SHARD, ended, 0).await.map(drop)
 }
 
-/// Has all shards with keys take a note, and returns their restores. Their arcs show that no split child was missed.
+/// Records `restore` on every data shard, and returns each shard's resulting restore state. Retries until the shards'
+/// arcs cover the hash ring, which proves that no child of a split was missed.
 async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
     let mut retries = nodes.retries();
     loop {
@@ -320,7 +331,7 @@ async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Re
     }
 }
 
-/// Returns the shard's arc and its restore after the note.
+/// Records `restore` on one shard, and returns the shard's arc of the hash ring and its resulting restore state.
 async fn record_on_shard(
     nodes: &Nodes,
     shard: ShardId,
@@ -342,7 +353,8 @@ async fn record_on_shard(
     }
 }
 
-/// Refuses the timers of topics in a cluster that would let them expire without a trace.
+/// Fails if `batch` contains topic records that the cluster's feature level doesn't support, such as timers that it
+/// would silently let expire.
 fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
     let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
     let Some((needed, key)) = needs.max() else { return Ok(()) };
@@ -358,15 +370,17 @@ fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
     )))
 }
 
-/// Writes a batch. After a failure it is divided anew, since a shard may have been split.
+/// Writes a batch of restored entries to the shards that own them. After a failure, the remaining entries are routed
+/// again, since a shard may have split.
 async fn put(nodes: &Nodes, pacing: &Pacing, restore: Restore, batch: Vec<KeyEntry>) -> Result<()> {
-    // The patience begins with the first failure, so that the wait for a turn does not use it up.
+    // The retry timeout starts at the first failure, so that time spent waiting for the congestion window doesn't
+    // count.
     let mut retries = None;
     let mut left: Vec<_> = batch.into_iter().map(put_of).collect();
     while !left.is_empty() {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for put in left.drain(..) {
-            // While the map has a gap, the meta shard refuses the key.
+            // If the shard map has a gap, send the key to the meta shard, which rejects it.
             let shard = nodes.with_map(|map| Some(map.row_at(ring::position(&put.key))?.shard));
             by_shard.entry(shard.unwrap_or(META_SHARD)).or_default().push(put);
         }
@@ -381,7 +395,7 @@ async fn put(nodes: &Nodes, pacing: &Pacing, restore: Restore, batch: Vec<KeyEnt
         let (failed, errors): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().flatten().unzip();
         left = failed.concat();
         if let Some(error) = errors.into_iter().next() {
-            // The pacing has already waited for such a shard.
+            // The pacing already retried this overloaded shard until the timeout.
             if error.kind() == ErrorKind::Overloaded {
                 return Err(error.into());
             }
@@ -401,10 +415,11 @@ mod tests {
 
     use super::*;
 
-    /// The time that each shard takes. The first one was written before an interruption.
+    /// Time in seconds that writing each shard takes. Shard 0 was already written before an interruption.
     const SECONDS: [u64; 5] = [0, 9, 1, 5, 2];
 
-    /// Writes three shards at once. Returns the number of keys, and all that has happened.
+    /// Runs `write_shards` with three concurrent jobs, optionally failing one shard. Returns the number of keys written
+    /// (`None` on failure) and a log of events.
     async fn write_with_failure_of(failing: Option<usize>) -> (Option<u64>, Vec<String>) {
         let events = &RefCell::new(Vec::new());
         let write = |at: usize| async move {

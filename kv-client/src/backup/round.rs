@@ -1,9 +1,9 @@
-//! Sends the rounds of a cut, and decides how long each waits for *stragglers*: nodes that have not answered when every
-//! shard has its answer.
+//! Sends the request rounds of a backup cut, and decides how long each round waits for *stragglers*: nodes that haven't
+//! responded by the time every shard has a response.
 //!
-//! `Prepare` and `Offer` go to all replicas, but one answer for each shard is enough. A straggler may be cut off or
-//! frozen. It may also be just slower, and have the very files that the store has already. So an offer is awaited for
-//! about as long as it would take to copy the bytes that it could save.
+//! `Prepare` and `Offer` are sent to all replicas, but one response per shard is enough. A straggler may be partitioned
+//! or frozen. But it may also just be slower, and have exactly the files that the store already has. So a round waits
+//! for a straggler's offer for about as long as it would take to copy the bytes that the offer could save.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,25 +19,27 @@ use kv_core::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Every straggler gets so long. It may be a distant leader, whose deposed predecessor has answered first.
+/// Minimum time to wait for a straggler's response. The straggler may be a distant leader whose deposed predecessor
+/// responded first.
 pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
-/// Estimates the time to copy those files of an offer that the store lacks.
+/// A function that estimates how long it would take to copy the files in a replica's offer that aren't in the store
+/// yet.
 pub(super) type CopyTime<'a> = &'a (dyn Fn(ShardId, NodeId, &OfferedFiles) -> Duration + Sync);
 
-/// The rounds of one attempt at a cut.
+/// Sends the request rounds for one attempt at a backup cut, and tracks which shards have responded.
 pub(super) struct Rounds<'a> {
     nodes: &'a Nodes,
     cut: CutId,
     copy_time: CopyTime<'a>,
     prepared: BTreeSet<ShardId>,
-    /// The shards that have an offer, each with the time to copy its best one.
+    /// For each shard with at least one offer of files, the estimated time to copy its best offer.
     offered: BTreeMap<ShardId, Duration>,
 }
 
-/// A round that has ended.
+/// The results of one completed round of backup requests.
 pub(super) struct Round {
-    /// The calls to stragglers have none.
+    /// The result of each call. Calls to stragglers are omitted.
     pub(super) results: Vec<(Call, Result<BackupAnswer, Error>)>,
     pub(super) stragglers: BTreeSet<NodeId>,
 }
@@ -47,7 +49,7 @@ impl<'a> Rounds<'a> {
         Self { nodes, cut, copy_time, prepared: BTreeSet::new(), offered: BTreeMap::new() }
     }
 
-    /// Sends all calls at once. None is awaited for longer than `wait`.
+    /// Sends all `calls` concurrently and collects their results, waiting at most `wait` for each.
     pub(super) async fn run(&mut self, calls: &[Call], wait: Duration) -> Round {
         let Self { nodes, cut, .. } = *self;
         let mut awaited: BTreeSet<_> = calls.iter().map(|call| call.node).collect();
@@ -91,9 +93,9 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Whether the cut could go on without further answers to these calls.
+    /// Returns whether the cut can proceed without any more responses to `calls`.
     fn has_enough(&self, calls: &[Call]) -> bool {
-        // A round of nothing but renewals measures the way to the leaders, and needs them all.
+        // A round with only renewals measures the latency to the leaders, so it needs every response.
         let is_measuring = calls.iter().all(|call| call.step == BackupStep::Renew);
         calls.iter().all(|call| match call.step {
             BackupStep::Prepare => self.prepared.contains(&call.shard),
@@ -103,7 +105,8 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// The wait that the answers of these nodes are worth.
+    /// Returns how long it is worth waiting for `stragglers`: a minimum wait, plus the copy time that their offers
+    /// could save.
     fn straggler_timeout(&self, stragglers: &BTreeSet<NodeId>, calls: &[Call]) -> Duration {
         let open = calls.iter().filter(|call| stragglers.contains(&call.node) && call.step != BackupStep::Renew);
         let shards: BTreeSet<_> = open.map(|call| call.shard).collect();

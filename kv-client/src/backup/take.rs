@@ -1,5 +1,6 @@
-//! Takes a backup: locks the store, makes a [cut](kv_core::backup), copies the files that the store lacks, and writes
-//! the manifest. If a node fails meanwhile, another cut follows, which finds the files that were copied.
+//! Takes a backup: locks the store, creates a consistent [cut](kv_core::backup) of all shards, copies the files that
+//! aren't in the store yet, and writes the manifest. If a node fails along the way, the backup creates a new cut and
+//! reuses the files that were already copied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,39 +49,43 @@ use super::{
     },
 };
 
-/// The default of [`BackupOptions::bytes_per_second`].
+/// The default for [`BackupOptions::bytes_per_second`].
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
-/// So many shards are copied at once, each with at most 25 MiB of memory.
+/// Maximum number of shards copied concurrently. Each uses at most 25 MiB of memory.
 const CONCURRENT_SHARDS_MAX: usize = 4;
-/// A backup fails after so many cuts of which none has added a shard to those that were copied whole.
+/// Number of unproductive cuts after which a backup fails. A cut is unproductive if it fails without completely copying
+/// any shard that wasn't copied before.
 const CUTS_WITHOUT_PROGRESS_MAX: usize = 8;
-/// A read is sent so many times before the backup turns to another cut, and to other replicas.
+/// Number of attempts to read from a node before the backup starts a new cut and prefers other replicas.
 const READ_ATTEMPTS: usize = 3;
-/// An upload that is lost is begun so many times.
+/// Maximum number of attempts to upload a file, if the upload times out or its connection fails.
 const UPLOAD_ATTEMPTS: usize = 3;
 const RENEW_INTERVAL: Duration = Duration::from_micros(KEEP_MICROS / 6);
-/// A silent node delays the next renewal of all others by so long.
+/// Timeout for a round of renewals of the cut. An unresponsive node delays the next renewal on all other nodes by this
+/// long.
 const RENEW_TIMEOUT: Duration = Duration::from_micros(KEEP_MICROS / 3);
 
-/// How a backup is taken.
+/// Options for taking a backup.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackupOptions {
-    /// Short for a [`Self::retention`] with this [`Retention::last`].
+    /// Number of most recent backups to keep. This is shorthand for setting [`Retention::last`] in [`Self::retention`].
     pub keep: Option<NonZeroUsize>,
-    /// With any rule, the backup afterwards [prunes](Store::prune) the backups of this cluster. If it finds the store
-    /// full, it does so too, and tries once more.
+    /// Retention rules for this cluster's backups. If any rule is set, the store is [pruned](Store::prune) after the
+    /// backup. If the store turns out to be full, it is also pruned, and the backup is retried once.
     pub retention: Retention,
-    /// Public keys of `age`. With any, the files are encrypted, and the identity of each key can read them.
+    /// `age` public keys to encrypt the backup to. The identity for any one of these keys can decrypt it. If the list
+    /// is empty, the backup is unencrypted.
     pub recipients: Vec<String>,
-    /// Refuses a backup without recipients if the last one is encrypted. Otherwise that brings only a warning.
+    /// Whether to fail if the previous backup is encrypted but this one has no recipients. If `false`, that only causes
+    /// a warning.
     pub stays_encrypted: bool,
-    /// Sends all files anew, so that the backup shares none with earlier ones.
+    /// Whether to upload all files again, so that the backup shares no files with earlier backups.
     pub is_full: bool,
-    /// [Protects](Store::protect) the backup. If only that fails, [`Backup::is_protected`] is false, and [`Taken::removed`]
-    /// has the error.
+    /// Whether to [protect](Store::protect) the new backup from pruning. If only this step fails, the backup still
+    /// succeeds, but [`Backup::is_protected`] is `false` and [`Taken::removed`] holds the error.
     pub is_protected: bool,
-    /// The rate at which all nodes together are read; 0 for no limit.
+    /// Maximum total rate of reads from all nodes, in bytes per second. 0 means unlimited.
     pub bytes_per_second: u64,
 }
 
@@ -98,23 +103,23 @@ impl Default for BackupOptions {
     }
 }
 
-/// A backup that was just taken.
+/// The result of successfully taking a backup.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Taken {
-    /// The backup.
+    /// The newly created backup.
     pub backup: Backup,
-    /// Bytes that were read from the nodes.
+    /// Number of bytes that were read from the nodes.
     pub sent_bytes: u64,
-    /// No cut has held writes back for longer.
+    /// The longest time for which the backup paused writes.
     pub pause: Duration,
-    /// The number of older backups that were removed, or why that has failed.
+    /// Number of older backups that were pruned, or the error that prevented pruning.
     pub removed: Result<usize>,
-    /// Whether the cluster has noted the backup's time. It can't below level 3.
+    /// Whether the cluster recorded the time of this backup, which requires feature level 3.
     pub is_noted: bool,
 }
 
-/// A backup under way.
+/// The state of a backup that is in progress.
 struct BackupRun<'a> {
     store: &'a Store,
     nodes: Nodes,
@@ -127,18 +132,18 @@ struct BackupRun<'a> {
 
 #[derive(Default)]
 struct State {
-    /// Replicas whose files could not be read. They are the last choice.
+    /// Replicas whose files couldn't be copied. Later cuts only use them as a last resort.
     failed: BTreeSet<(ShardId, NodeId)>,
-    /// The shards that any cut has copied whole.
+    /// Shards that were completely copied during any of this backup's cuts.
     copied: BTreeSet<ShardId>,
-    /// The rate allows the next read from then on.
+    /// The earliest time at which the rate limit allows the next read.
     next_read: Option<Instant>,
     sent_bytes: u64,
-    /// The highest format of a manifest that any file needs which was read from a node.
+    /// The highest manifest format required by any file that was read from a node.
     manifest_format: Option<u32>,
 }
 
-/// The replica from which a shard is copied.
+/// The replica that a shard is copied from, with its state and the files that it offered.
 struct Source {
     cut: CutId,
     shard: ShardId,
@@ -148,40 +153,44 @@ struct Source {
 }
 
 impl Store {
-    /// Takes a backup while the cluster serves. Every shard needs a leader, and the client's user the right to backups.
+    /// Takes a backup while the cluster keeps serving requests. Every shard must have a leader, and the client's user
+    /// needs the backup permission.
     ///
-    /// It goes on as long as it makes progress. It fails when the nodes make none for a minute, or for the client's
-    /// deadline if that is longer.
+    /// The backup continues as long as it makes progress. It fails if the nodes make no progress for a minute, or for
+    /// the client's deadline if that is longer.
     ///
-    /// Writes pause briefly. At level 5 the nodes end the pause by themselves, and the backup is of one moment. Below
-    /// that level the caller ends it. If the caller dies meanwhile, the nodes do so after eight round trips, but within
-    /// 0.5 to 10 s. An attempt that runs out of this time asks for more in the next attempt.
+    /// Writes are paused briefly. At feature level 5, the nodes resume writes automatically, and the backup reflects a
+    /// single point in time. Below that level, the calling process resumes them. If the caller dies during the pause,
+    /// the nodes resume writes after eight round trips, clamped to between 0.5 and 10 s. If an attempt exceeds this
+    /// time limit, the next attempt requests a longer one.
     ///
-    /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight parts of 8 MiB are
-    /// uploaded at once, with the checksums that Object Lock needs. Without the right to delete, a backup succeeds with
-    /// a warning.
+    /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight 8 MiB parts are
+    /// uploaded concurrently, with the checksums that Object Lock requires. Without delete permission on the store, the
+    /// backup succeeds with a warning.
     ///
     /// # Errors
-    /// If no backup was made. Only a store that fails at the very last write may have it all the same. `Invalid` if
-    /// the last backup shows that the cluster was recovered without these nodes.
+    /// An error means that no backup was created, except that the backup may exist if the store failed on the very last
+    /// write. Fails with `Invalid` if the previous backup shows that the cluster was recovered without these nodes.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
         self.take(client, options, Search::WholeStore).await
     }
 
-    /// The same for frequent backups, in a time that hardly grows with their number. It reuses only the files of the last
-    /// backup, and prunes only a full store. Call [`Self::back_up`] every few minutes, and after a failure.
+    /// Takes a backup like [`Self::back_up`], but in a time that barely depends on the number of backups in the store,
+    /// which suits frequent backups. It only reuses files from the previous backup, and only prunes if the store is
+    /// full. Call [`Self::back_up`] every few minutes as well, and after any failure.
     ///
     /// # Errors
-    /// As [`Self::back_up`].
+    /// Same as [`Self::back_up`].
     pub async fn back_up_quickly(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
         self.take(client, options, Search::Predecessor).await
     }
 
-    /// Waits until the cluster can be backed up, without locking the store. Call it before you retry a backup that the
-    /// cluster failed, since a backup holds the lock while it waits for a quorum. It forces a checkpoint of each shard.
+    /// Waits until the cluster can be backed up, without locking the store. Call this before retrying a backup that
+    /// failed because of the cluster, since a backup holds the store lock while it waits for a quorum. This forces a
+    /// checkpoint on every shard.
     ///
     /// # Errors
-    /// If the nodes refuse, or make no progress for as long as [`Self::back_up`] would wait.
+    /// Fails if the nodes reject the request, or make no progress for as long as [`Self::back_up`] would wait.
     pub async fn wait_for_cluster(&self, client: &Client) -> Result<()> {
         self.tracker.begin("waiting for the cluster", 0);
         let nodes = Nodes::of(client).await?;
@@ -210,13 +219,13 @@ impl Store {
             ended => return ended,
         };
 
-        // If only a backup that succeeds pruned, a full store would stay full for good.
+        // Prune now. If only successful backups pruned, a full store would stay full permanently.
         let Ok(pruned) = self.lock_and_prune(&run.pruning()).await else { return Err(error) };
         if pruned.freed_bytes == 0 {
             return Err(error);
         }
         self.tracker.warn(format!("{} was full, so it was pruned before the backup", self.url()));
-        // The lock was free meanwhile, so the files of the first try need a full look.
+        // The lock was released in between, so the files from the first attempt must be checked against a full listing.
         run.search = Search::WholeStore;
         let taken = run.under_lock().await?;
         Ok(Taken { removed: taken.removed.clone().map(|count| count + pruned.removed.len()), ..taken })
@@ -248,7 +257,7 @@ impl BackupRun<'_> {
         Ok(Taken { backup, sent_bytes, pause: self.cuts.longest_hold(), removed, is_noted })
     }
 
-    /// Looks at the store before the cluster is troubled.
+    /// Checks and prepares the store, and finds reusable files, before the backup puts any load on the cluster.
     async fn prepare(&self, predecessor: Option<&Backup>) -> Result<()> {
         if let Some(last) = predecessor.filter(|last| last.is_encrypted && self.options.recipients.is_empty()) {
             let what = format!("the last backup in {} is encrypted to {}", self.store.url(), last.recipients());
@@ -269,7 +278,8 @@ impl BackupRun<'_> {
         Ok(())
     }
 
-    /// Brings all files of one cut into the store, and then their manifest.
+    /// Creates a cut, copies all its files to the store and writes the manifest. Retries with a new cut if a node fails
+    /// or files disappear from the store.
     async fn write_backup(&self, predecessor: &Predecessor, store_lock: &StoreLock<'_>) -> Result<Backup> {
         let mut futile_cuts = 0;
         loop {
@@ -308,13 +318,15 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Chooses for each shard the replica of which the store lacks least, and releases the others.
+    /// Chooses the replica to copy each shard from, preferring the one with the fewest bytes missing from the store,
+    /// and releases the cut on the other replicas.
     async fn choose(&self, cut: CutId, parts: BTreeMap<ShardId, ShardCut>) -> Vec<Source> {
         let mut sources = Vec::new();
         let mut releases = Vec::new();
         let mut total_bytes = 0;
         for (shard, ShardCut { state, mut offers, .. }) in parts {
-            // The note of the backup must not wait for a preferred leader that is silent.
+            // Update the expected leader, so that recording the backup's time doesn't wait on an unresponsive preferred
+            // leader.
             self.nodes.expect_leader(shard, offers[0].0);
             offers.sort_by_cached_key(|(node, offer)| {
                 (lock(&self.state).failed.contains(&(shard, *node)), self.missing_bytes(shard, offer))
@@ -335,7 +347,7 @@ impl BackupRun<'_> {
     }
 
     fn copy_time(&self, shard: ShardId, node: NodeId, offer: &OfferedFiles) -> Duration {
-        // A quick replica with a damaged file must not win every cut against a slow one.
+        // A fast replica with a corrupt file must not beat a slower replica in every cut.
         if lock(&self.state).failed.contains(&(shard, node)) {
             return Duration::MAX;
         }
@@ -348,7 +360,7 @@ impl BackupRun<'_> {
 
     async fn copy_shards(&self, cut: CutId, sources: &[Source]) -> Result<()> {
         let renewals = async {
-            // The offers are up to a round of the cut old, so the first renewal does not wait.
+            // Renew immediately the first time, because the offers can already be as old as one round of the cut.
             loop {
                 let calls = sources.iter().map(|source| source.call(BackupStep::Renew)).collect();
                 self.nodes.run(cut, calls, RENEW_TIMEOUT).await;
@@ -381,8 +393,10 @@ impl BackupRun<'_> {
         Ok(())
     }
 
-    /// An upload that is lost on its way looks like a slow one, and uses up the store's timeout. So it gets another one. If
-    /// the whole store is silent, the renewal of the lock ends the backup before that.
+    /// Copies one file from a node to the store, restarting the upload if it is lost in transit.
+    ///
+    /// A lost upload is indistinguishable from a slow one and uses up the store's timeout, so each attempt gets a fresh
+    /// timeout. If the whole store is unresponsive, the lock renewal fails the backup before then.
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
         for _ in 1..UPLOAD_ATTEMPTS {
             match self.upload(source, number, file).await? {
@@ -393,7 +407,8 @@ impl BackupRun<'_> {
         Ok(self.upload(source, number, file).await??)
     }
 
-    /// The inner error is the store's.
+    /// Makes one attempt to stream a file from a node to the store, verifying its hash. The inner error is a store
+    /// failure, and the outer error is any other failure.
     async fn upload(
         &self,
         source: &Source,
@@ -433,7 +448,8 @@ impl BackupRun<'_> {
         state.manifest_format = state.manifest_format.max(needed);
     }
 
-    /// Another cut would hold writes up again, and begin this file anew. So one lost answer does not bring it.
+    /// Reads pieces of a file from a node, retrying after failures. One lost response shouldn't cause a new cut, which
+    /// would pause writes again and restart this file.
     async fn read(&self, cut: CutId, calls: Vec<Call>) -> std::result::Result<Vec<Bytes>, CoreError> {
         let mut retries = self.nodes.retries();
         let mut attempts = 0;
@@ -483,22 +499,23 @@ impl BackupRun<'_> {
             files: offer.files.iter().map(|file| copy_of(*shard, file)).collect(),
         });
 
-        // The files decide, since the map may be older than a rise of the level. Those that were reused need no look: each
-        // shard's last file ends at the mark of this cut, so it was read, and no earlier one has a later format.
+        // Derive the format from the files, because the shard map may predate a feature level increase. Reused files
+        // don't need checking: each shard's last file ends at this cut's checkpoint mark, so it was read, and no
+        // earlier file has a newer format.
         let format = lock(&self.state).manifest_format.unwrap_or(FORMAT_NEWEST);
         let millis = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         Manifest {
             format,
             cluster: Hex(self.nodes.cluster_id().0),
             millis: millis(span.start),
-            // Rounded up, so that it stays a bound.
+            // Round up, so that this remains an upper bound.
             span_millis: Some(millis(span.end) + 1 - millis(span.start)),
             recipients: self.uploads.recipients(),
             shards: shards.collect(),
         }
     }
 
-    /// Has the meta shard note the backup's time. Returns whether it did.
+    /// Records the backup's time in the meta shard, and returns whether that succeeded.
     async fn record_backup_time(&self, backup: &Backup) -> bool {
         let request = v1::NoteBackupRequest { age_seconds: backup.time.elapsed().unwrap_or_default().as_secs() };
         let mut retries = self.nodes.retries();
@@ -513,9 +530,10 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Returns the number of the backups that it has removed.
+    /// Applies the retention rules after a successful backup, and returns the number of backups removed. Quick backups
+    /// skip this step.
     async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
-        // The manifest names the files of the backup now. Those of its failed cuts may go.
+        // The manifest now references the backup's files, so the files from its failed cuts can be deleted.
         let pruning = PruneOptions { spared: BTreeSet::new(), ..self.pruning() };
         if pruning.retention.keeps_all() || self.search == Search::Predecessor {
             return Ok(0);

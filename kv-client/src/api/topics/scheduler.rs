@@ -1,5 +1,5 @@
-//! Chooses the partition that a consumer or a subscriber reads next. Those with messages take turns, and a task waits
-//! at the leader of each other one.
+//! Chooses which partition a consumer or subscriber reads next. Partitions with messages are served round-robin. For
+//! each of the others, a task long-polls the partition's leader (a *wait*).
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,34 +25,40 @@ use crate::{
     },
 };
 
-/// A wait is renewed after this time. A leader that falls silent delays messages by up to a second more than this.
+/// Duration of one long poll, after which it is resent. An unresponsive leader delays messages by at most this long
+/// plus one second.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after a failure, so that one which comes at once is not repeated in a busy loop.
+/// Delay before retrying after a failure, so that an immediate failure doesn't cause a busy loop.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The pause after a wait that was refused as overloaded.
+/// Backoff after a long poll is rejected as overloaded.
 const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Each partition is either ready, waited for, or being read.
+/// Decides which of a topic's partitions to read next. At any time, each partition is either ready, being long-polled,
+/// or being read by the caller.
 #[derive(Default)]
 pub(super) struct PartitionScheduler {
     ready: VecDeque<usize>,
-    /// Waits that begin with the next choice. One that nobody needs would take the place of another consumer.
+    /// Long polls to start on the next call to `next`. They are started lazily, because an unneeded poll would take the
+    /// place of another consumer's.
     planned: Vec<(usize, Backend, Wait)>,
     waits: JoinSet<(usize, Result<Option<Vec<Entry>>>)>,
-    /// The messages that the waits of ready partitions have brought.
+    /// Messages that arrived in long poll responses and haven't been read yet, by partition number.
     prefetched: BTreeMap<usize, Vec<Entry>>,
 }
 
 impl PartitionScheduler {
-    /// The next partition that may have messages. The caller gives it back.
+    /// Waits for a partition that may have messages, and returns its number. The caller must hand it back with
+    /// `requeue` or `wait`.
     ///
-    /// Fails with `Overloaded` if a wait was refused. That partition is then ready, so its messages still come, but late.
+    /// Fails with `Overloaded` if a long poll was rejected. That partition is then marked ready, so its messages still
+    /// arrive, but late.
     pub(super) async fn next(&mut self) -> Result<usize> {
         for (number, backend, wait) in self.planned.drain(..) {
             self.waits.spawn(await_messages(backend, wait).map(move |waited| (number, waited)));
         }
 
-        // One error stands for all partitions, and only if none is ready: the caller pauses after each.
+        // Report a single error for all partitions, and only if none was ready, because the caller backs off after each
+        // error.
         let first = if self.ready.is_empty() { self.waits.join_next().await } else { None };
         let was_idle = first.is_some();
         let mut refusal = None;
@@ -70,27 +76,28 @@ impl PartitionScheduler {
         }
     }
 
-    /// The same without any wait.
+    /// Returns the next ready partition without waiting, or `None` if no partition is ready.
     pub(super) fn next_ready(&mut self) -> Option<usize> {
         self.ready.pop_front()
     }
 
-    /// Whether [`Self::next`] would not wait.
+    /// Returns whether a partition is ready, so that [`Self::next`] would return immediately.
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// The messages with which the wait of a partition has ended, if any.
+    /// Takes the messages that arrived in the long poll response for partition `number`, if any.
     pub(super) fn take_prefetched(&mut self, number: usize) -> Option<Vec<Entry>> {
         self.prefetched.remove(&number)
     }
 
-    /// Takes a partition back that may have more.
+    /// Puts a partition that may have more messages at the back of the ready queue.
     pub(super) fn requeue(&mut self, number: usize) {
         self.ready.push_back(number);
     }
 
-    /// Takes a partition back that has nothing now. With `last_hash`, the wait may bring messages.
+    /// Schedules a long poll for a partition that currently has no messages. If `last_hash` is given, the response may
+    /// include the new messages.
     pub(super) fn wait(
         &mut self,
         topic: &Topic,
@@ -114,7 +121,10 @@ impl PartitionScheduler {
     }
 }
 
-/// It also ends after a failure. The next read will tell the cause, except for an overload: waits have their own limits.
+/// Long-polls a partition until it has messages, and returns them if the response includes them.
+///
+/// Most failures return `Ok(None)`, because the next read will report the cause. `Overloaded` is returned as an error,
+/// since long polls have their own limits, which a read wouldn't hit.
 async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry>>> {
     loop {
         match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * LONG_POLL_TIMEOUT)).await {
@@ -137,14 +147,15 @@ pub(super) fn ended() -> Error {
     Error::not_applied(ErrorKind::Internal, "the runtime of the client has ended")
 }
 
-/// Reads a topic batch by batch.
+/// A reader that fetches a topic's messages in batches.
 pub(super) trait BatchReader: Send + Sized + 'static {
     type Batch: Send;
 
-    /// The next batch, which may be empty.
+    /// Reads the next batch, which may be empty.
     fn read(&mut self) -> impl Future<Output = Result<Self::Batch>> + Send;
 
-    /// All batches. The stream goes on after an error that may pass, and ends after any other.
+    /// Converts the reader into a stream of batches. The stream continues after a transient error, and terminates after
+    /// any other error.
     fn into_stream(self) -> BoxStream<'static, Result<Self::Batch>> {
         let next = |state: Option<(Self, bool)>| async move {
             let (mut reader, has_failed) = state?;

@@ -1,7 +1,7 @@
-//! Opens an object store with the settings from its variables.
+//! Opens a cloud object store, configured from environment variables and explicit settings.
 //!
-//! `object_store` panics when it signs a request whose URL or headers are malformed, and some of its errors repeat a
-//! setting. So the settings are checked here first. No error of this file shows a value.
+//! `object_store` panics when it signs a request with a malformed URL or header, and some of its errors include a
+//! setting's value. So settings are validated here first. Errors from this module never include a value.
 
 use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use reqwest::Url;
 use super::transient::Connector;
 use crate::backup::error::{Error, Result};
 
-/// The longest pause between two attempts at a request.
+/// Maximum backoff between retries of an object store request.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,27 +29,27 @@ pub(super) enum Vendor {
     Azure,
 }
 
-/// All that it takes to open an object store.
+/// The configuration needed to open a cloud object store.
 pub(super) struct Cloud {
     pub(super) vendor: Vendor,
     url: Url,
-    /// By their names in lower case. A later one wins.
+    /// `object_store` settings as pairs of lowercase name and value. Later entries override earlier ones.
     settings: Vec<(String, String)>,
     timeout: Duration,
 }
 
 impl Cloud {
-    /// Reads the variables of the environment, and then the given settings.
+    /// Collects and validates the store's settings from the environment and from `given`, which takes precedence.
     pub(super) fn new(vendor: Vendor, url: Url, given: BTreeMap<String, String>, timeout: Duration) -> Result<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if !url.host_str().unwrap_or_default().bytes().all(is_plain) {
             return Err(Error::Invalid("the name of a bucket has only letters, digits, '.', '-' and '_'".to_owned()));
         }
 
-        // `object_store` would cut each request at 30 s.
+        // Override `object_store`'s default request timeout of 30 s.
         let mut settings = vec![("timeout".to_owned(), humantime::format_duration(timeout).to_string())];
         if vendor == Vendor::S3 {
-            // Every S3 deletes single objects, and only most of them many at once.
+            // All S3-compatible stores support single deletes, but not all support bulk deletes.
             settings.push(("disable_bulk_delete".to_owned(), "true".to_owned()));
         }
 
@@ -65,12 +65,13 @@ impl Cloud {
         Ok(cloud)
     }
 
-    /// The longest pause between two attempts.
+    /// Returns the maximum backoff between retries, given the store's request timeout.
     pub(super) fn backoff(timeout: Duration) -> Duration {
         BACKOFF_MAX.min(timeout / 30)
     }
 
-    /// Opens the store. With `sends_checksums` each upload to S3 carries its SHA-256, as Object Lock demands.
+    /// Opens the object store. If `sends_checksums` is set, each S3 upload includes its SHA-256, as Object Lock
+    /// requires.
     pub(super) fn open(&self, sends_checksums: bool) -> Result<Arc<dyn ObjectStore>> {
         let _has_one_already = Arc::unwrap_or_clone(transport::provider()).install_default();
         let max_backoff = Self::backoff(self.timeout);
@@ -83,7 +84,7 @@ impl Cloud {
 
         let checksum = sends_checksums.then_some(("checksum_algorithm", "sha256"));
         let settings = self.settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain(checksum);
-        // The three builders have the same methods, but share no trait.
+        // The three builders have the same methods but no common trait.
         macro_rules! build {
             ($builder:ty) => {{
                 let mut builder = <$builder>::new().with_url(self.url.as_str()).with_retry(retry);
@@ -106,7 +107,8 @@ impl Cloud {
         Ok(Arc::new(PrefixStore::new(built.map_err(|error| wrong(&error))?, prefix)))
     }
 
-    /// `object_store` would say only "builder error".
+    /// Rejects an `http://` endpoint unless plain HTTP is explicitly allowed. `object_store` would only report "builder
+    /// error".
     fn check_plain_http(&self) -> Result<()> {
         let allows_http =
             self.settings.iter().any(|(name, _)| name.ends_with("allow_http") || name.ends_with("use_emulator"));
@@ -125,7 +127,7 @@ impl Cloud {
 }
 
 impl Vendor {
-    /// The beginning of the names of its variables.
+    /// Returns the prefix of this vendor's environment variables.
     fn variables(self) -> &'static str {
         match self {
             Self::S3 => "AWS_",
@@ -134,7 +136,8 @@ impl Vendor {
         }
     }
 
-    /// The setting that a variable makes, if any. An error goes on from the variable's name.
+    /// Validates a variable and converts it into an `object_store` setting. Returns `None` if the variable is unknown
+    /// or empty. An error message is phrased to follow the variable's name.
     fn check(self, name: &str, value: &OsString) -> std::result::Result<Option<(String, String)>, String> {
         let is_known = match self {
             Self::S3 => name.parse::<AmazonS3ConfigKey>().is_ok(),
@@ -145,7 +148,7 @@ impl Vendor {
             return Ok(None);
         }
 
-        // A secret that was made from a file has that file's line end, and perhaps its byte-order mark.
+        // A secret created from a file has that file's trailing newline, and possibly a byte-order mark.
         let value = str::from_utf8(value.as_bytes()).map_err(|_| "is no UTF-8; set it anew".to_owned())?;
         let value = value.trim_start_matches('\u{feff}').trim();
         let is = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
@@ -186,7 +189,7 @@ fn check_url(value: &str) -> Checked {
     if !has_scheme {
         return Err("must begin with https:// or http://, without quotes".to_owned());
     }
-    // The request is built with the first parser, and signed with the second.
+    // The URL must pass both parsers: requests are built with the first and signed with the second.
     if value.parse::<tonic::transport::Uri>().is_err() || Url::parse(value).is_err() {
         return Err("is no URL; write it as https://HOST:PORT".to_owned());
     }
@@ -195,7 +198,8 @@ fn check_url(value: &str) -> Checked {
 
 const NO_PATH: &str = "must be the path of a file, and not its content";
 
-/// The library reads such a file by itself, and only when it needs it.
+/// Checks that a setting looks like a file path rather than a file's contents. The file isn't read here: `object_store`
+/// reads it when it is needed.
 fn check_path(value: &str) -> Checked {
     let is_like_a_path = value.starts_with(['/', '.']) && !value.contains(char::is_control);
     if is_like_a_path || std::path::Path::new(value).exists() {

@@ -1,8 +1,9 @@
-//! The duties of a store that is a directory: its disk must be mounted, its files closed to others and open to its owner,
-//! its deletes durable, and its half-written files removed. All functions here may wait for the disk.
+//! File system operations for a backup store in a local directory. They ensure that its disk is mounted, its files are
+//! accessible to its owner but not to other users, deletes are durable, and partially written files are removed. All
+//! functions here may block on disk IO.
 //!
-//! If root writes into another user's directory, the files go to that user. A directory that already has backups gets
-//! only a warning if its disk is not mounted.
+//! If root writes to another user's directory, the files are chowned to that user. If a directory already contains
+//! backups, an unmounted disk only causes a warning.
 
 use std::{
     ffi::OsString,
@@ -26,11 +27,11 @@ use super::{
     orphans::{NO_ORPHANS, ORPHANS},
 };
 
-/// The bit of a folder's mode that lets other users enter it.
+/// The permission bit that lets other users enter a directory (`o+x`).
 const OTHERS_ENTER: u32 = 0o001;
 const OWNER_ONLY: u32 = 0o700;
 
-/// A directory with backups.
+/// A local directory that is used as a backup store.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) path: PathBuf,
@@ -43,7 +44,7 @@ impl Directory {
         Ok(Self { path: path.canonicalize()?, metadata: path.metadata()? })
     }
 
-    /// Makes the directory for its owner alone, unless it exists.
+    /// Creates the directory, accessible only to its owner, if it doesn't exist yet.
     pub(super) fn create(path: &Path) -> io::Result<()> {
         if !path.exists() {
             DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(path)?;
@@ -52,9 +53,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Makes a folder of the store, unless it exists.
+    /// Creates one of the store's subdirectories if it doesn't exist yet.
     pub(super) fn make_folder(&self, folder: &str) -> io::Result<()> {
-        // A directory that is closed to others may be shared with a group on purpose.
+        // A directory that other users can't access may be deliberately shared with a group.
         let mode = if self.is_open_to_others() { OWNER_ONLY } else { 0o770 };
         match DirBuilder::new().mode(mode).create(self.path.join(folder)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -63,8 +64,8 @@ impl Directory {
         self.chown_to_owner(folder).map(drop)
     }
 
-    /// Closes the files to other users, also those that an older `kv` has written. Returns a warning if it changes a mode,
-    /// or can't.
+    /// Makes the backup files inaccessible to other users, including files written by an older `kv`. Returns a warning
+    /// if it changed the permissions, or needed to but couldn't.
     pub(super) fn restrict_permissions(&self) -> Option<String> {
         let files = self.path.join(BACKUP_DIRECTORY);
         let is_open = || files.metadata().is_ok_and(|metadata| metadata.mode() & OTHERS_ENTER != 0);
@@ -72,7 +73,7 @@ impl Directory {
             return None;
         }
 
-        // Without `hashes/` the folder is not known to be ours.
+        // Without `hashes/`, we can't be sure that the directory belongs to a backup store.
         if self.path.join(HASHES).exists() {
             let _checked_below = fs::set_permissions(&files, Permissions::from_mode(OWNER_ONLY));
         }
@@ -91,8 +92,8 @@ impl Directory {
         self.metadata.mode() & OTHERS_ENTER != 0
     }
 
-    /// Gives what root has made in another user's directory to that user. Otherwise that user's backups would fail.
-    /// Returns false if root is not allowed to, as in a container without that capability.
+    /// Chowns a path that root created in another user's directory to that user, whose own backups would otherwise
+    /// fail. Returns `false` if root isn't permitted to, for example in a container without that capability.
     pub(super) fn chown_to_owner(&self, inner: &str) -> io::Result<bool> {
         if self.metadata.uid() == 0 || !rustix::process::geteuid().is_root() {
             return Ok(true);
@@ -102,7 +103,7 @@ impl Directory {
             return Ok(true);
         }
         match lchown(path, Some(self.metadata.uid()), Some(self.metadata.gid())) {
-            // A user namespace answers `EINVAL` for an owner that it does not map.
+            // In a user namespace, chown fails with `EINVAL` for an unmapped owner.
             Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
                 Ok(false)
             }
@@ -110,7 +111,7 @@ impl Directory {
         }
     }
 
-    /// Makes the deletes in a folder durable. `object_store` syncs only its writes.
+    /// Fsyncs a subdirectory to make deletes in it durable. `object_store` only syncs its writes.
     pub(super) fn sync(&self, folder: &str) -> io::Result<()> {
         match File::open(self.path.join(folder)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -118,15 +119,18 @@ impl Directory {
         }
     }
 
-    /// Syncs the part of a file that is written so far. `object_store` stages it under this name, from its first part on.
+    /// Fsyncs the data written so far to a file that is being uploaded. Once the first part is written, `object_store`
+    /// stages the file as `NAME#1`.
     pub(super) fn sync_staged(&self, file: &str) -> io::Result<()> {
         let staged = self.path.join(BACKUP_DIRECTORY).join(format!("{file}#1"));
         File::open(staged).map_or(Ok(()), |file| file.sync_data())
     }
 
-    /// Removes the halves of objects that a failed or killed backup has left. The caller holds the lock.
+    /// Removes partially written objects left by a backup that failed or was killed. The caller must hold the store
+    /// lock.
     ///
-    /// `object_store` writes each object, even an empty one, as `NAME#N` and renames it. No listing shows such a file.
+    /// `object_store` writes every object, even an empty one, as `NAME#N` and then renames it. These staging files
+    /// don't appear in its listings.
     pub(super) fn remove_partial_files(&self) -> io::Result<()> {
         let has_id = |name: &str| name.split(['-', '.']).any(|id| is_hex(id, 16));
         self.remove_partial_files_in(BACKUP_DIRECTORY, |name, _| is_file_name(name))?;
@@ -135,7 +139,7 @@ impl Directory {
         self.remove_partial_files_in(ORDER, |name, _| has_id(name))?;
         self.remove_partial_files_in(PROTECTED, |name, _| has_id(name))?;
         self.remove_partial_files_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
-        // These are written without the lock.
+        // These objects are written without holding the lock, so only remove stale ones.
         self.remove_partial_files_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
         self.remove_partial_files_in(RUNNING, |name, half| has_id(name) && is_stale(half))
     }
@@ -151,7 +155,8 @@ impl Directory {
         Ok(())
     }
 
-    /// A word on the first backup here. A directory below an empty mount point looks just like one on its disk.
+    /// Returns the warning for the first backup in this directory, which names the file system it is on. A directory
+    /// under an unmounted mount point looks just like one on the intended disk.
     pub(super) fn first_backup_notice(&self) -> String {
         let is_same_disk = |path: &&Path| path.metadata().is_ok_and(|other| other.dev() == self.metadata.dev());
         let mount = self.path.ancestors().take_while(is_same_disk).last().unwrap_or(&self.path);
@@ -168,10 +173,10 @@ fn is_stale(half: &DirEntry) -> bool {
     age.is_some_and(|age| age >= STALE_AFTER)
 }
 
-/// A sentence, if `/etc/fstab` has a mount point above this path at which nothing is mounted.
+/// Returns a message if `path` is under a mount point in `/etc/fstab` that has nothing mounted on it.
 pub(super) fn missing_mount(path: &Path) -> Option<String> {
     let absolute = std::path::absolute(path).ok()?;
-    // To list a directory also wakes an automount.
+    // Listing a directory also triggers an automount.
     let existing = absolute.ancestors().find(|ancestor| ancestor.read_dir().is_ok())?;
     let resolved = existing.canonicalize().ok()?.join(absolute.strip_prefix(existing).ok()?);
 
@@ -183,11 +188,11 @@ fn unmounted_above(path: &Path, wanted: &[u8], mounted: &[u8]) -> Option<PathBuf
     let mounted: Vec<_> = mount_points(mounted).collect();
     let wanted = mount_points(wanted).map(|point| point.canonicalize().unwrap_or(point));
     let mut above = wanted.filter(|point| point.parent().is_some() && path.starts_with(point));
-    // In a container, a volume may stand below a mount point of the image's table.
+    // In a container, a volume may be mounted below a mount point from the image's fstab.
     above.find(|point| !mounted.iter().any(|other| other.starts_with(point) && path.starts_with(other)))
 }
 
-/// The second column of a table in the format of fstab(5).
+/// Returns the mount points (the second column) of a table in fstab(5) format.
 fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
     table.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
@@ -196,7 +201,7 @@ fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
     })
 }
 
-/// Such a table writes a space as `\040`.
+/// Decodes the octal escapes in an fstab field, such as `\040` for a space.
 fn unescaped(mut field: &[u8]) -> PathBuf {
     let mut bytes = Vec::new();
     while let [first, rest @ ..] = field {

@@ -1,7 +1,7 @@
-//! Gives the files of one shard to the core's reader, on a thread that may wait.
+//! Provides one shard's backup files to the core's reader, on a blocking thread.
 //!
-//! The reader merges all files side by side, and begins with the end of each. So each file is fetched in ranges, and
-//! hashed as far as it was read from its start.
+//! The reader merges all files simultaneously, and reads the end of each file first. So each file is fetched in ranges,
+//! and its hash is computed incrementally over the prefix that has been read.
 
 use std::{
     cell::RefCell,
@@ -21,31 +21,32 @@ use tokio::runtime::Handle;
 use super::{Store, failure::Cause, files::File, manifest::Shard, path};
 use crate::backup::error::{Error, Result};
 
-/// The files of a shard share so many bytes of ranges by their sizes, within the two bounds below.
+/// Memory budget in bytes for the buffered ranges of one shard's files. It is divided in proportion to file size, and
+/// each file's share is clamped between `RANGE_BYTES_MIN` and `RANGE_BYTES_MAX`.
 const RANGES_BYTES: u64 = 32 * 1024 * 1024;
 const RANGE_BYTES_MIN: u64 = 256 * 1024;
 const RANGE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// The stored files of a shard.
+/// A download of one shard's files from the backup store, which verifies their hashes as they are read.
 pub(crate) struct Download<'a> {
     store: &'a Store,
     objects: Vec<Object<'a>>,
-    /// Whether anybody still waits for the result.
+    /// Returns whether the caller is still waiting for the result. If not, the download is aborted.
     is_wanted: &'a dyn Fn() -> bool,
-    /// The store's failure, which the reader would take for damage.
+    /// The store error that made a read fail. It is kept here because the core's reader would report it as corruption.
     failure: RefCell<Option<Error>>,
-    /// A sentence for each file that can't be used, by its name.
+    /// A description of the problem with each unusable file, by file name.
     corrupt_files: RefCell<BTreeMap<&'a str, String>>,
 }
 
 struct Object<'a> {
     file: &'a File,
     range_bytes: u64,
-    /// The number of bytes that are hashed.
+    /// The number of bytes hashed so far from the start of the file, and the running SHA-256 state.
     hashed: RefCell<(u64, Context)>,
 }
 
-/// A position in an object, with the range around it.
+/// A seekable reader for a stored object, which buffers the range containing its current position.
 struct Cursor<'d, 'a> {
     download: &'d Download<'a>,
     object: &'d Object<'a>,
@@ -56,11 +57,12 @@ struct Cursor<'d, 'a> {
 trait ReadSeek: Read + Seek {}
 impl<T: Read + Seek> ReadSeek for T {}
 
-/// The same files as the nodes had them, with their sizes, by their paths.
+/// Readers for a shard's decrypted checkpoint files, as they were on the nodes. Maps each path to the file's size and
+/// reader.
 pub(crate) struct PlainFiles<'a>(BTreeMap<String, (u64, Box<dyn ReadSeek + 'a>)>);
 
 impl<'a> Download<'a> {
-    /// Checks that all files are there, with their sizes.
+    /// Prepares to download a shard's files. Files that are missing or have the wrong size are recorded as corrupt.
     pub(crate) fn new(store: &'a Store, shard: &'a Shard, is_wanted: &'a dyn Fn() -> bool) -> Result<Self> {
         let shrink = shard.stored_bytes().div_ceil(RANGES_BYTES).max(1);
         let mut objects = Vec::new();
@@ -81,7 +83,7 @@ impl<'a> Download<'a> {
         Ok(Self { store, objects, is_wanted, failure: RefCell::default(), corrupt_files: RefCell::new(damage) })
     }
 
-    /// For one of two downloads that make up one job.
+    /// Halves the download's buffer sizes, for a job that runs two downloads at the same time.
     pub(crate) fn with_half_the_memory(mut self) -> Self {
         for object in &mut self.objects {
             object.range_bytes = object.range_bytes.div_ceil(2);
@@ -89,7 +91,7 @@ impl<'a> Download<'a> {
         self
     }
 
-    /// Lets the core read the files, and checks their hashes.
+    /// Passes the decrypted files to `read`, and then verifies their hashes.
     pub(crate) fn read(
         &self,
         is_encrypted: bool,
@@ -104,16 +106,17 @@ impl<'a> Download<'a> {
             Some(failure) => return Err(failure),
         }
 
-        // A wrong hash explains more than the reader can: an altered file may even look like one for another key.
+        // Report hash mismatches first, since they explain more than the reader's error. A corrupt file can even look
+        // as if it was encrypted to a different key.
         self.check_hashes()?;
         if matches!(result, Err(Error::Damaged(_))) {
-            // The files were wrong before they were stored, and nothing tells which.
+            // The hashes match, so the data was corrupt before it was stored. We can't tell which file is at fault.
             self.objects.iter().for_each(|object| self.record_corruption(object));
         }
         result
     }
 
-    /// Reads what is left of each file, and checks its hash. An error has a line for each damaged file.
+    /// Reads the remainder of each file and verifies its hash. A `Damaged` error has one line per corrupt file.
     pub(crate) fn check_hashes(&self) -> Result<()> {
         for object in &self.objects {
             let is_damaged = self.corrupt_files.borrow().contains_key(object.file.name.as_str());
@@ -138,7 +141,8 @@ impl<'a> Download<'a> {
         Err(self.corruption_error(object, "is altered"))
     }
 
-    /// Tells later backups. They see by themselves that a file is missing, cut short or archived.
+    /// Records in the store that this object may be corrupt, so that later backups don't reuse it. Missing, truncated
+    /// and archived objects need no record: a backup detects those itself.
     fn record_corruption(&self, object: &Object<'_>) {
         Handle::current().block_on(self.store.record_corruption(&object.file.name));
     }
@@ -234,7 +238,7 @@ impl FileSource for PlainFiles<'_> {
 
     fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> std::result::Result<Bytes, DiskError> {
         let (_, plain) = self.0.get_mut(path).ok_or_else(|| DiskError::new(DiskErrorKind::NotFound, path))?;
-        // The reader asks for no bytes beyond the size.
+        // The core's reader never reads past the end of the file.
         let mut bytes = vec![0; bytes_max];
         let read = plain.seek(SeekFrom::Start(offset)).and_then(|_| plain.read_exact(&mut bytes));
         read.map(|()| bytes.into()).map_err(|error| DiskError::new(DiskErrorKind::Io, error.to_string()))

@@ -1,7 +1,7 @@
-//! Turns the errors of a store into one sentence with advice.
+//! Converts backup store errors into one-sentence messages with advice.
 //!
-//! `object_store` has no type for most answers. Its text has the status and the body, in which S3, Azure and Google's XML
-//! API all have a `<Code>` and a `<Message>`.
+//! `object_store` has no error variants for most responses. Its error text includes the HTTP status and the body, which
+//! has a `<Code>` and a `<Message>` on S3, Azure and Google's XML API.
 
 use std::{error::Error as StdError, io, time::Duration};
 
@@ -10,12 +10,12 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 use crate::backup::error::Error;
 
-/// The rest of a longer message of a store is not shown.
+/// Maximum number of characters to show from an object store's error code or message.
 const MESSAGE_CHARS_MAX: usize = 300;
-/// The number of `EIO` on every Unix. `std` has no kind for it.
+/// The errno value of `EIO` on every Unix. `std` has no `ErrorKind` for it.
 const DISK_ERROR: i32 = 5;
 
-/// A request that has failed.
+/// A failed request to the backup store, with its cause and a message for the user.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(super) cause: Cause,
@@ -24,25 +24,26 @@ pub(crate) struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// No answer came in time.
+    /// The store didn't respond in time.
     TimedOut,
-    /// The store has only said that it is busy.
+    /// The store responded that it is busy or temporarily unavailable.
     Unavailable,
-    /// The connection failed, or the store has lost an upload.
+    /// The connection failed, or the store lost a multipart upload.
     Broken,
     Full,
-    /// The object is in a storage class from which it can't be read.
+    /// The object is in an archival storage class that can't be read directly.
     Archived,
-    /// The disk of a directory can't read or write the file.
+    /// The disk of a directory store reported an IO error.
     Disk,
-    /// The store has answered 400.
+    /// The store responded with HTTP 400 Bad Request.
     BadRequest,
-    /// Any other refusal.
+    /// The store rejected the request for any other reason.
     Refused,
 }
 
 impl Failure {
-    /// The failure to do something, such as "write to s3://backups".
+    /// Classifies `error` and builds its message. `doing` describes the failed operation, for example "write to
+    /// s3://backups".
     pub(super) fn new(doing: &str, error: &(dyn StdError + 'static), timeout: Duration) -> Self {
         let chain = || std::iter::successors(Some(error), |error| (*error).source());
         let mut text = error.to_string();
@@ -79,12 +80,12 @@ impl Failure {
         Self { cause: Cause::TimedOut, text }
     }
 
-    /// Whether the request or its answer was lost.
+    /// Returns whether the request or its response was lost, through a timeout or a broken connection.
     pub(crate) fn is_loss(&self) -> bool {
         matches!(self.cause, Cause::TimedOut | Cause::Broken)
     }
 
-    /// Whether the store has answered, and would answer the same again.
+    /// Returns whether the store definitively rejected the request, so that a retry would fail the same way.
     pub(super) fn is_refusal(&self) -> bool {
         !matches!(self.cause, Cause::TimedOut | Cause::Unavailable | Cause::Broken)
     }
@@ -110,9 +111,9 @@ fn advice_on_file(error: &io::Error) -> (Cause, &'static str) {
     }
 }
 
-/// The answer of an object store.
+/// An object store's error response, parsed from the text of an `object_store` error.
 struct ErrorResponse<'a> {
-    /// Such as "403 Forbidden". S3 also reports some errors with 200.
+    /// The HTTP status, such as "403 Forbidden". S3 also reports some errors with status 200.
     status: &'a str,
     code: &'a str,
     message: &'a str,

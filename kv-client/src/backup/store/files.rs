@@ -1,4 +1,5 @@
-//! The files of a store, with the empty objects that say of each whether it is complete, and whether it is damaged.
+//! The checkpoint files in a backup store, and the empty marker objects that record whether each file is complete or
+//! corrupt.
 
 use std::collections::BTreeMap;
 
@@ -12,31 +13,32 @@ use crate::backup::error::Result;
 
 pub(super) const HASHES: &str = "hashes";
 pub(super) const DAMAGED: &str = "damaged";
-/// A file's name begins with so many digits of its *source*.
+/// Number of hex digits at the start of a stored file's name that hold its *source*, a hash that identifies the
+/// original checkpoint file.
 pub(super) const SOURCE_DIGITS: usize = 32;
 const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
-/// Where a backup looks for files that it need not send.
+/// Where a backup looks for already stored files that it can reuse instead of uploading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Search {
-    /// In a listing of all files, which grows with the number of backups.
+    /// Search a listing of all files in the store, which grows with the number of backups.
     WholeStore,
-    /// In the manifest of the last backup.
+    /// Search only the manifest of the previous backup.
     Predecessor,
 }
 
-/// A checkpoint file in the store, as a manifest names it.
+/// A checkpoint file in the backup store, as listed in a manifest.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct File {
     pub(crate) name: String,
-    /// Its size on the node.
+    /// The file's size on the node in bytes, before any encryption.
     pub(crate) bytes: u64,
-    /// Size and hash in the store, and so after any encryption.
+    /// The file's size in the store in bytes. Like `sha256`, it is measured after any encryption.
     pub(crate) stored_bytes: u64,
     pub(crate) sha256: String,
 }
 
-/// A listing of the three folders, each by the names of its objects.
+/// A listing of the store's `files/`, `hashes/` and `damaged/` folders, each keyed by object name.
 pub(super) struct Files {
     pub(super) files: BTreeMap<String, ObjectMeta>,
     pub(super) hashes: BTreeMap<String, ObjectMeta>,
@@ -52,7 +54,8 @@ impl Store {
         })
     }
 
-    /// As [`Files::seems_intact`] for each of these files, without a listing of all others.
+    /// Returns whether all of `files` pass the checks of [`Files::seems_intact`], looking them up individually instead
+    /// of listing all files in the store.
     pub(super) async fn all_seem_intact(&self, files: &[&File]) -> Result<bool> {
         for some in files.chunks(CONCURRENT_LOOKUPS_MAX) {
             let lookups: Vec<_> = some.iter().map(|file| self.has_with_its_size(file)).collect();
@@ -69,7 +72,8 @@ impl Store {
         Ok(found.is_some_and(|object| object.size == file.stored_bytes))
     }
 
-    /// Keeps later backups from building on a file. Credentials that only read can't.
+    /// Marks a file as corrupt in the store, so that later backups don't reuse it. If that fails, for example with
+    /// read-only credentials, it only emits a warning.
     pub(super) async fn record_corruption(&self, file: &str) {
         if let Err(failure) = self.put(DAMAGED, file, "").await {
             self.tracker.warn(format!(
@@ -81,18 +85,20 @@ impl Store {
 }
 
 impl Files {
-    /// Whether a file is there with its size, and nobody has found it damaged.
+    /// Returns whether `file` exists with the expected size and isn't marked as corrupt.
     pub(super) fn seems_intact(&self, file: &File) -> bool {
         let has_its_size = self.files.get(&file.name).is_some_and(|object| object.size == file.stored_bytes);
         has_its_size && !self.damaged.contains_key(&file.name)
     }
 
-    /// Whether a new backup may name this file. A prune removes the hash of a file first.
+    /// Returns whether a new backup can reference `file`. The file must seem intact and still have its hash marker,
+    /// which a prune deletes before the file itself.
     pub(super) fn may_use(&self, file: &File) -> bool {
         self.seems_intact(file) && self.hashes.contains_key(&hash_name(file))
     }
 
-    /// All such files, without their sizes on the nodes.
+    /// Returns all stored files that a new backup can reuse. Their `bytes` field is 0, because the size on the node
+    /// isn't known here.
     pub(super) fn usable(&self) -> impl Iterator<Item = File> {
         self.hashes.keys().filter_map(|name| file_of_hash(name)).filter(|file| self.seems_intact(file))
     }
@@ -102,12 +108,13 @@ pub(super) fn is_file_name(name: &str) -> bool {
     name.split_once('-').is_some_and(|(source, random)| is_hex(source, SOURCE_DIGITS) && is_hex(random, 16))
 }
 
-/// The name of a file's object in `hashes/`.
+/// Returns the name of a file's marker object in `hashes/`.
 pub(super) fn hash_name(file: &File) -> String {
     format!("{}-{}-{}", file.name, file.stored_bytes, file.sha256)
 }
 
-/// The file that a name in `hashes/` tells of, without its size on the node.
+/// Parses the name of a marker in `hashes/` into the file that it describes. The `bytes` field is 0, because the name
+/// doesn't include the size on the node.
 pub(super) fn file_of_hash(name: &str) -> Option<File> {
     let (rest, sha256) = name.rsplit_once('-').filter(|(_, sha256)| is_hex(sha256, 64))?;
     let (name, stored_bytes) = rest.rsplit_once('-').filter(|(name, _)| is_file_name(name))?;

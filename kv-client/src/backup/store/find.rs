@@ -1,4 +1,4 @@
-//! Finds backups: reads the manifests that the [listing](super::listing) has put in order.
+//! Finds backups by reading their manifests, in the order determined by the [listing](super::listing).
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 impl Store {
-    /// All backups, the oldest first. One whose manifest is damaged or of a later format is an error in its place.
+    /// Lists all backups, oldest first. A backup whose manifest is corrupt or has a newer format appears as an error in
+    /// the list.
     ///
     /// # Errors
-    /// If the store fails.
+    /// Fails if the store fails.
     pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
         let list = async {
             let mut backups = Vec::new();
@@ -24,7 +25,7 @@ impl Store {
             let mut reads = stream::iter(&all).zip(self.read_manifests(&all));
             while let Some((listed, read)) = reads.next().await {
                 match read {
-                    // A prune has removed it since the listing.
+                    // A prune removed this manifest after it was listed.
                     Err(_) if matches!(self.head(&listed.object.location).await, Ok(None)) => {}
                     read => backups.push(read?),
                 }
@@ -34,10 +35,11 @@ impl Store {
         self.tracker.run(list).await
     }
 
-    /// One backup. If its manifest is damaged, no other takes its place.
+    /// Returns the backup selected by `at`. If its manifest is corrupt, this fails instead of falling back to another
+    /// backup.
     ///
     /// # Errors
-    /// `Invalid` if there is none.
+    /// Fails with `Invalid` if there is no matching backup.
     pub async fn find(&self, at: &At) -> Result<Backup> {
         let all = self.tracker.run(self.manifests()).await?;
         let found = self.find_among(&all, at).await?;
@@ -47,7 +49,7 @@ impl Store {
         let span = humantime::format_duration(end.duration_since(found.time).unwrap_or_default());
         let date = humantime::format_rfc3339_millis(found.time);
         let doubt = format!("backup {} may have writes from up to {span} after {date}", found.id);
-        // The time that a listing shows for a backup must choose that backup.
+        // The time that `kv backup list` shows for a backup must select that backup.
         if found.time >= time {
             self.tracker.warn(format!("{doubt}; name an earlier second to rule them out"));
             return Ok(found);
@@ -64,11 +66,12 @@ impl Store {
         self.tracker.run(self.read_manifest(listed)).await?
     }
 
-    /// The backup to restore into a cluster. As [`Self::find`], but only its id chooses the backup of another cluster
-    /// where several share the store, and the newest one is not chosen among others if its date is in the future.
+    /// Selects the backup to restore into `cluster`. This is like [`Self::find`], with two extra safeguards. If several
+    /// clusters share the store, a different cluster's backup can only be selected by id. And if the newest of several
+    /// backups is dated in the future, it isn't selected as the newest.
     ///
     /// # Errors
-    /// `Invalid` if there is none, or the choice is not clear.
+    /// Fails with `Invalid` if there is no matching backup or the selection is ambiguous.
     pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
         let found = self.find(at).await?;
         if matches!(at, At::Id(_)) {

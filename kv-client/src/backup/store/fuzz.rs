@@ -1,7 +1,8 @@
-//! The fuzz target for the names and the manifests in a store. A prune must leave every file that a backup needs.
+//! Fuzz target for the object names and manifests in a backup store. It checks that a prune keeps every file that a
+//! remaining backup needs.
 //!
-//! Each line of an input is an object: its path, and after a space its content. A `*` in the path stands for the id
-//! that the content has as a manifest.
+//! Each input line describes one object: its path, a space, and its contents. A `*` in the path is replaced with the id
+//! that the contents would have as a manifest.
 
 use std::sync::Arc;
 
@@ -58,7 +59,8 @@ async fn store_of(text: &str) -> Store {
     Store { backend: Arc::new(StoreBackend::of(objects)), url: "memory".into(), timeout, identities, jobs: 1, tracker }
 }
 
-/// Chooses backups in each way, and reads the newest one.
+/// Exercises each way of selecting a backup and reads the newest one. Returns the error messages, with hex digits
+/// removed.
 async fn read(store: &Store) -> String {
     let from: WindowEnd = "2020-01-31T09:00".parse().unwrap();
     let window = store.window(&from, &WindowEnd::Backup(At::Newest), ClusterId(7)).await;

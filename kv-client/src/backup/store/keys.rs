@@ -1,14 +1,14 @@
-//! The keys of `age`. No error here repeats a text, since that may be a secret key.
+//! Parsing of `age` encryption keys. Errors from this module never include the input, because it may be a secret key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::backup::error::{Error, Result};
 
 pub(super) type Identities = Arc<[Box<dyn age::Identity + Send + Sync>]>;
-/// Public keys by their texts.
+/// Parsed `age` public keys, keyed by their string form.
 pub(super) type Recipients = BTreeMap<String, Box<dyn age::Recipient + Send + Sync>>;
 
-/// Reads the text of an identity file, however an editor has padded its lines.
+/// Parses the contents of an `age` identity file, ignoring any whitespace or byte-order mark around each line.
 pub(super) fn identities(text: &str) -> Result<Identities> {
     let mut identities = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(trimmed)) {

@@ -1,8 +1,9 @@
-//! Lists the manifests of a store in the order in which they were taken, and chooses one.
+//! Lists a store's manifests in the order in which the backups were taken, and selects one.
 //!
-//! The name of a manifest has the time of the machine that took it, and that clock may be wrong. So a backup that finds one
-//! with a later date gives itself a *rank* just above it. All others rank by their dates. A rank in the future counts only
-//! while a backup is dated there, since the `kv` of release 0.1.2 writes no ranks.
+//! A manifest's name contains the time on the machine that took the backup, whose clock may be wrong. So if a new
+//! backup finds a backup with a later date, it assigns itself a *rank* (a sort time) just above that one. All other
+//! backups are ranked by their dates. A rank in the future is only honoured while some backup is dated in the future,
+//! because `kv` release 0.1.2 doesn't write ranks.
 
 use std::{
     collections::BTreeMap,
@@ -18,30 +19,30 @@ use crate::backup::error::{Error, Result};
 pub(super) const MANIFESTS: &str = "backups";
 pub(super) const ORDER: &str = "order";
 pub(super) const PROTECTED: &str = "protected";
-/// The digits of an id.
+/// Number of hex digits in a backup id.
 pub(super) const ID_DIGITS: usize = 16;
-/// So many of them are enough to choose a backup.
+/// Minimum number of leading hex digits of a backup id that are needed to select the backup.
 const SHORT_ID_DIGITS_MIN: usize = 4;
-/// A date that is further ahead than this comes from a wrong clock.
+/// Maximum tolerated clock skew. A backup dated further in the future than this is assumed to come from a wrong clock.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The choice of a backup.
+/// Selects one of the backups in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum At {
-    /// The one that was taken last.
+    /// The most recently taken backup, even if a wrong clock gave it an earlier date.
     ///
-    /// That holds even if a clock was wrong. A date in the future brings a warning, and `kv restore` then asks for
-    /// `--at`.
+    /// If the backup is dated in the future, a warning is emitted, and `kv restore` requires `--at`.
     #[default]
     Newest,
-    /// The last one that is dated in this second or before. If a wrong clock leaves that in doubt, only an id chooses.
+    /// The latest backup dated in or before this second. If a wrong clock makes that ambiguous, the backup must be
+    /// selected by id instead.
     Time(SystemTime),
-    /// The one whose id begins so.
+    /// The backup whose id starts with these hex digits.
     Id(String),
 }
 
-/// A manifest that is not read yet.
+/// A manifest as it appears in the store's listing, before its contents are read.
 pub(super) struct ListedManifest {
     pub(super) time: SystemTime,
     pub(super) rank: SystemTime,
@@ -72,11 +73,12 @@ impl Store {
         Err(Error::Invalid(format!("{} has {what}", self.url)))
     }
 
-    /// The last backup up to a time, unless the dates contradict the order of the backups in a way that matters.
+    /// Returns the latest backup dated at or before `time`. Fails if the backups' dates contradict their order in a way
+    /// that affects the result.
     fn last_up_to<'a>(&self, all: &'a [ListedManifest], time: SystemTime) -> Result<Option<&'a ListedManifest>> {
         let mut chosen: Option<&ListedManifest> = None;
         let mut doubtful = None;
-        // The latest date so far. One in the future is wrong, and casts no doubt on others.
+        // The latest date seen so far. Future dates are known to be wrong, so they don't cast doubt on other backups.
         let mut reached = UNIX_EPOCH;
 
         for listed in all {
@@ -94,7 +96,7 @@ impl Store {
                 chosen = Some(listed);
                 doubtful = None;
             } else if follows_later_one && chosen.is_some_and(|chosen| listed.time < chosen.time) {
-                // Neither its date nor its place speaks for it.
+                // Neither this backup's date nor its position in the order suggests that it is the right one.
                 self.tracker.warn(format!("{}, so it is passed over", listed.dated_back()));
             } else {
                 doubtful = Some(listed);
@@ -106,9 +108,9 @@ impl Store {
         Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", doubtful.dated_back())))
     }
 
-    /// All manifests, the oldest first.
+    /// Lists all manifests in the order in which the backups were taken, oldest first.
     pub(super) async fn manifests(&self) -> Result<Vec<ListedManifest>> {
-        // A rank is written before its manifest, so this order of the listings misses none.
+        // A rank is written before its manifest, so listing the manifests first guarantees that no rank is missed.
         let manifests = self.objects_in(MANIFESTS).await?;
         let order = self.objects_in(ORDER).await?;
         let ranks: BTreeMap<_, _> = order.keys().filter_map(|name| rank_of(name)).collect();
@@ -128,7 +130,8 @@ impl Store {
         Ok(all)
     }
 
-    /// Ranks a new backup above the highest rank so far, unless its date does that.
+    /// Ensures that a new backup sorts last, by writing a rank just above `highest`, the highest existing rank. Does
+    /// nothing if the backup's date is already later.
     pub(super) async fn rank_above(&self, highest: Option<SystemTime>, id: &str, time: SystemTime) -> Result<()> {
         let Some(highest) = highest.filter(|highest| *highest >= time) else { return Ok(()) };
         let millis = highest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;
@@ -137,7 +140,7 @@ impl Store {
     }
 }
 
-/// The backup and the rank that a name in `order/` tells of.
+/// Parses the name of an object in `order/` into a backup id and that backup's rank (sort time).
 pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
     let (id, millis) = name.split_once('-').filter(|(id, _)| is_hex(id, ID_DIGITS))?;
     Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
@@ -147,7 +150,7 @@ pub(super) fn is_in_future(time: SystemTime) -> bool {
     time > SystemTime::now() + CLOCK_SKEW_MAX
 }
 
-/// Whether a date lies in the second of `time`, or before.
+/// Returns whether `date` is earlier than the end of the second that starts at `time`.
 pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
     date.duration_since(time).unwrap_or_default().as_secs() == 0
 }
@@ -158,7 +161,7 @@ impl ListedManifest {
         format!("backup {} is dated {time}, but was taken after one with a later date", self.id)
     }
 
-    /// A warning, if its date is in the future.
+    /// Returns a warning if the backup is dated in the future.
     pub(super) fn future_date_warning(&self) -> Option<String> {
         let time = humantime::format_rfc3339_seconds(self.time);
         let causes = "check the clock of this machine, and of the one that took it";
@@ -166,14 +169,15 @@ impl ListedManifest {
     }
 }
 
-/// The time that lies an age such as `5m` back. A number without a unit is more likely a part of an id.
+/// Parses an age such as `5m`, and returns the time that long ago. The unit is required, because a bare number is more
+/// likely to be an id prefix.
 pub(super) fn time_of_age(text: &str) -> Option<SystemTime> {
     let age = kv_client::text::duration(text).ok().filter(|_| text.ends_with(char::is_alphabetic))?;
     Some(UNIX_EPOCH + UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age))
 }
 
-/// An id or its first four or more digits; `newest`; an age, such as `5m`; or a time, in UTC unless it has an offset. A
-/// date or a minute stands for its last second.
+/// Parses a backup id or its first four or more digits, `newest`, an age such as `5m`, or a time. Times are in UTC
+/// unless they include an offset. A time given only to the day or minute means the last second of that period.
 impl FromStr for At {
     type Err = Error;
 
@@ -186,7 +190,7 @@ impl FromStr for At {
             return Ok(Self::Id(text.to_lowercase()));
         }
         if let Some(time) = time_of_age(text) {
-            // A time includes the second that begins with it.
+            // Subtract a second, because `At::Time` includes the whole second that starts at its time.
             return Ok(Self::Time((time - Duration::from_secs(1)).max(UNIX_EPOCH)));
         }
 

@@ -1,11 +1,14 @@
-//! Lets one backup or prune at a time change a store, so that none removes files that another needs.
+//! A lease-based lock that lets only one backup or prune modify a store at a time, so that none deletes files that
+//! another needs.
 //!
-//! A holder writes its own marker, and then looks for others. Of two that begin at once, at least one sees the other.
-//! Only the store's clock counts. A marker that is not renewed for a minute is stale, and the next holder removes it.
+//! To acquire the lock, a process writes its own marker object and then lists the other markers. If two processes start
+//! at the same time, at least one finds the other's marker. Marker ages are measured only by the store's clock. A
+//! marker that isn't renewed for a minute is stale, and the next holder deletes it.
 //!
-//! A holder whose marker may have gone stale, by an outage of the store or a suspend of its machine, takes the lock anew.
-//! That begins a new [`Term`]. Another holder may have come and gone in between, so nothing that was listed in an earlier
-//! term is trusted. An upload needs no lock: its name is new, and the backup looks for it again before its manifest counts.
+//! If a holder's marker may have become stale, because of a store outage or a machine suspend, the holder reacquires
+//! the lock, which starts a new [`Term`]. Another process may have held the lock in between, so listings from an
+//! earlier term are never trusted. Uploads don't need the lock: each has a unique name, and the backup checks that its
+//! files still exist before its manifest takes effect.
 
 use std::{
     collections::BTreeMap,
@@ -23,25 +26,28 @@ use crate::backup::error::{Error, Result};
 pub(super) const RUNNING: &str = "running";
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(60);
-/// A term ends so long after its last good renewal began, well before others take the marker for stale.
+/// How long a lock term remains valid after its last successful renewal started. This is well short of the age at which
+/// other processes consider the marker stale.
 const VALID_FOR: Duration = Duration::from_secs(45);
-/// Two backups may see each other, so each tries so many times, after random pauses.
+/// Number of attempts to acquire the lock, with random backoff in between, because two backups that start together may
+/// each find the other's marker.
 const ATTEMPTS: usize = 3;
-/// The content of a marker that its holder was not allowed to delete. All other markers are empty.
+/// The contents of a lock marker that was released by a holder without delete permission. All other markers are empty.
 const RELEASED: &str = "released";
 
-/// A time during which the lock was held without a break.
+/// Identifies a period during which the store lock was held without interruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Term(u64);
 
-/// The marker of one backup or prune.
+/// The exclusive lock on a backup store for one backup or prune, implemented as a periodically renewed marker object.
 pub(crate) struct StoreLock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
-    /// Whether it does without a marker in a store that is too full for one. No other can begin there either.
+    /// Whether the lock can be held without a marker if the store is too full to write one. No other backup can start
+    /// in that case either.
     frees_space: bool,
-    /// One renewal runs at a time.
+    /// Serializes renewals of the lock.
     renewing: tokio::sync::Mutex<()>,
     state: Mutex<State>,
 }
@@ -49,15 +55,16 @@ pub(crate) struct StoreLock<'a> {
 #[derive(Default)]
 struct State {
     term: Term,
-    /// When the last good renewal began.
+    /// When the last successful renewal started.
     renewed: Option<Moment>,
-    /// Whether the store may have the marker.
+    /// Whether this lock's marker may exist in the store, and so must be deleted on release.
     is_written: bool,
-    /// Whether this term does without a marker.
+    /// Whether the current term has no marker, because the store was too full to write one.
     is_unmarked: bool,
 }
 
-/// A moment on two clocks. The wall clock counts a suspend of the machine, and the steady one is never set back.
+/// A timestamp on both the monotonic clock and the wall clock. The wall clock includes time during which the machine
+/// was suspended, and the monotonic clock never goes backwards.
 #[derive(Clone, Copy)]
 struct Moment(Instant, SystemTime);
 
@@ -78,12 +85,13 @@ impl<'a> StoreLock<'a> {
         Self { store, name, path, frees_space: false, renewing: Default::default(), state: Mutex::default() }
     }
 
-    /// A lock for work that only deletes.
+    /// Creates a lock for work that only deletes objects, which can be acquired even if the store is full.
     pub(super) fn to_free_space(store: &'a Store) -> Self {
         Self { frees_space: true, ..Self::new(store) }
     }
 
-    /// Takes the lock, and renews it during the work. The caller must [`release`](Self::release) it in any case.
+    /// Acquires the lock and runs `work`, renewing the lock periodically. The caller must call
+    /// [`release`](Self::release) afterwards, whatever the result.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.renew().await?;
         let renewals = async {
@@ -99,7 +107,7 @@ impl<'a> StoreLock<'a> {
         }
     }
 
-    /// Keeps the lock for another minute, or takes it anew. Returns the term that it is in then.
+    /// Renews the lock for another minute, or reacquires it if it may have lapsed. Returns the lock's current term.
     pub(crate) async fn renew(&self) -> Result<Term> {
         let _alone = self.renewing.lock().await;
         let began = Moment::now();
@@ -110,7 +118,7 @@ impl<'a> StoreLock<'a> {
 
         if self.is_in(term) && !is_unmarked && self.store.head(&self.path).await?.is_some() {
             self.store.put(RUNNING, &self.name, "").await?;
-            // A late write may have brought back a marker that another holder had removed.
+            // Check the term again, because a slow write may have recreated a marker that another holder had deleted.
             if self.is_in(term) {
                 lock(&self.state).renewed = Some(began);
                 return Ok(term);
@@ -119,12 +127,12 @@ impl<'a> StoreLock<'a> {
         self.acquire().await
     }
 
-    /// The last term that has begun.
+    /// Returns the lock's most recent term, which may have expired.
     pub(super) fn term(&self) -> Term {
         lock(&self.state).term
     }
 
-    /// Whether this term still lasts.
+    /// Returns whether the lock has been held continuously in `term` and is still valid.
     pub(super) fn is_in(&self, term: Term) -> bool {
         let state = lock(&self.state);
         state.term == term && state.renewed.is_some_and(Moment::is_recent)
@@ -156,7 +164,8 @@ impl<'a> StoreLock<'a> {
         Err(Error::Store(refusal))
     }
 
-    /// Returns false if the lock does without it.
+    /// Writes the lock's marker object. Returns `false` if the store is full and this lock can proceed without a
+    /// marker.
     async fn write_marker(&self) -> Result<bool> {
         let was_written = std::mem::replace(&mut lock(&self.state).is_written, true);
         let Err(failure) = self.store.put(RUNNING, &self.name, "").await else { return Ok(true) };
@@ -169,7 +178,7 @@ impl<'a> StoreLock<'a> {
     async fn remove_stale(&self, markers: BTreeMap<String, ObjectMeta>) -> Result<()> {
         for marker in markers.values() {
             match self.store.delete(&marker.location).await {
-                // The holder of a stale marker trusts it no more, so it may stay.
+                // The holder of a stale marker no longer relies on it, so it is safe to leave it.
                 Err(failure) if failure.is_refusal() => break,
                 deleted => deleted?,
             }
@@ -179,7 +188,8 @@ impl<'a> StoreLock<'a> {
 
     fn begin_term(&self, began: Moment, is_marked: bool) -> Term {
         let mut state = lock(&self.state);
-        // Otherwise no prune would end in a store that stays full. It looks for new manifests before it deletes files.
+        // Consecutive unmarked acquisitions continue the same term, or a prune could never finish in a store that stays
+        // full. The prune checks for new manifests before it deletes files.
         let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(Moment::is_recent);
         state.term.0 += u64::from(!goes_on);
         state.renewed = Some(began);
@@ -187,12 +197,13 @@ impl<'a> StoreLock<'a> {
         state.term
     }
 
-    /// The store's time, as a listing of the markers shows it. It is up to one renewal behind.
+    /// Returns the current time on the store's clock, taken from this lock's marker in `markers`. It lags by up to one
+    /// renewal interval.
     pub(super) fn now(&self, markers: &BTreeMap<String, ObjectMeta>) -> SystemTime {
         now_of(markers.get(&self.name))
     }
 
-    /// Frees the lock. If the store fails, the lock frees itself within a minute.
+    /// Releases the lock. If the store fails, the lock expires automatically within a minute.
     pub(crate) async fn release(&self) {
         if !std::mem::take(&mut lock(&self.state).is_written) {
             return;
@@ -207,7 +218,7 @@ impl<'a> StoreLock<'a> {
     }
 }
 
-/// The store's time by a marker that was just written; without one, the time of this machine.
+/// Returns the store's current time from a marker that was just written, or the local time if there is no marker.
 fn now_of(marker: Option<&ObjectMeta>) -> SystemTime {
     marker.map_or_else(SystemTime::now, written_at)
 }
@@ -243,7 +254,8 @@ mod tests {
         }
     }
 
-    /// Works while each write of the store takes so long, for the first 20 s or for ever. Returns whether its term lasted.
+    /// Holds the lock while each store write takes `seconds`, for the first 20 s if `heals` is set and otherwise
+    /// permanently. Returns whether the original lock term survived.
     async fn work_with_writes_of(seconds: u64, heals: bool) -> Result<bool> {
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
         let store = store_of(objects.clone());

@@ -1,10 +1,11 @@
-//! Manifests: one JSON object for each backup. A backup's id is the beginning of its manifest's SHA-256.
+//! Backup manifests: one JSON object per backup. A backup's id is a prefix of its manifest's SHA-256.
 //!
-//! Format 2 has the fields of format 1. It marks a backup with checkpoint files of level 4, which the `kv` of release 0.1.2
-//! would call damaged. For format 2 that `kv` asks for a later version instead, and prunes nothing. It labels its own backups
-//! as format 1 whatever their files are, so readers go by the head of each file.
+//! Format 2 has the same fields as format 1. It indicates that the backup has level 4 checkpoint files, which `kv`
+//! release 0.1.2 would report as corrupt. Given format 2, that release instead reports that a newer version is
+//! required, and prunes nothing. It labels its own backups as format 1 regardless of their files, so readers rely on
+//! each file's header.
 //!
-//! Invariant: every later build reads formats 1 and 2. A new field is optional, or comes with a new format.
+//! Invariant: every future build can read formats 1 and 2. A new field must be optional or come with a new format.
 
 use std::{
     collections::BTreeSet,
@@ -35,11 +36,12 @@ use crate::backup::error::{Error, Result};
 
 const FORMAT_FIRST: u32 = 1;
 pub(crate) const FORMAT_NEWEST: u32 = 2;
-/// The `kv` of release 0.1.2 reads only checkpoint files that begin so.
+/// The header of the only checkpoint file format that `kv` release 0.1.2 can read.
 const FIRST_FILE_HEAD: &[u8] = b"kvckpt\x01";
-/// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
+/// Maximum size of a manifest in bytes. Larger manifests are treated as corrupt. A manifest for 16,384 shards with 64
+/// files each fits within this limit.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
-/// So many manifests are read at once, or as many as have [`READ_BYTES_MAX`] together.
+/// Maximum number of manifests read concurrently. Fewer are read if their total size could exceed [`READ_BYTES_MAX`].
 const CONCURRENT_READS_MAX: u64 = 16;
 const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
@@ -47,12 +49,13 @@ const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct Manifest {
     pub(crate) format: u32,
     pub(crate) cluster: Hex,
-    /// A time just before the cut's moment, in milliseconds since 1970.
+    /// A time just before the backup's cut (its point in time), in milliseconds since the Unix epoch.
     pub(crate) millis: u64,
-    /// The moment came at most so much later. Releases up to 0.1.5 write none.
+    /// The maximum number of milliseconds by which the backup's point in time can be later than `millis`. Releases up
+    /// to 0.1.5 don't write this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) span_millis: Option<u64>,
-    /// The public keys to which the files are encrypted.
+    /// The `age` public keys that the backup's files are encrypted to. Empty if the backup is unencrypted.
     pub(crate) recipients: BTreeSet<String>,
     pub(crate) shards: Vec<Shard>,
 }
@@ -68,41 +71,43 @@ pub(crate) struct Shard {
     pub(crate) files: Vec<File>,
 }
 
-/// A number of 128 bits, as 32 hexadecimal digits.
+/// A 128-bit number that is serialized as 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub(crate) struct Hex(pub(crate) u128);
 
-/// A complete backup.
+/// The metadata of a completed backup.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Backup {
-    /// Its id: 16 hexadecimal digits.
+    /// The backup's id, as 16 hexadecimal digits.
     pub id: String,
-    /// It has all that was written before this time, by the clock of the machine that took it.
+    /// The backup contains everything that was written before this time, according to the clock of the machine that
+    /// took it.
     pub time: SystemTime,
-    /// The cluster of which it was taken.
+    /// The id of the cluster that was backed up.
     pub cluster: ClusterId,
-    /// Bytes of its keys and values, about.
+    /// Approximate total size of the backup's keys and values in bytes.
     pub data_bytes: u64,
-    /// Bytes of its files in the store. It may share them with other backups.
+    /// Total size of the backup's files in the store in bytes. Some of the files may be shared with other backups.
     pub stored_bytes: u64,
-    /// Whether it takes an identity to read it.
+    /// Whether the backup is encrypted, so that reading it requires an `age` identity.
     pub is_encrypted: bool,
-    /// Whether it stays until it is removed by its id; see [`Store::protect`].
+    /// Whether the backup is exempt from pruning, and can only be removed by id. See [`Store::protect`].
     pub is_protected: bool,
     pub(crate) manifest: Arc<Manifest>,
-    /// The manifest's place in the store.
+    /// The path of the backup's manifest in the store.
     object: Path,
 }
 
-/// The lowest format of a manifest that may name the checkpoint file with these first bytes.
+/// Returns the lowest manifest format that can reference a checkpoint file starting with `first_bytes`.
 pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
     if first_bytes.starts_with(FIRST_FILE_HEAD) { FORMAT_FIRST } else { FORMAT_NEWEST }
 }
 
 impl Store {
-    /// The outer error is the store's.
+    /// Reads and decodes a manifest. The outer error is a store failure, and the inner error means that the manifest is
+    /// unusable.
     pub(super) async fn read_manifest(&self, listed: &ListedManifest) -> Result<Result<Backup>> {
         if listed.object.size > BYTES_MAX {
             return Ok(listed.decode(&[]));
@@ -115,7 +120,7 @@ impl Store {
         }
     }
 
-    /// Reads several at once, and gives one result for each, in their order.
+    /// Reads several manifests concurrently, and yields one result for each, in the order of `all`.
     pub(super) fn read_manifests(
         &self,
         all: &[ListedManifest],
@@ -125,7 +130,8 @@ impl Store {
         stream::iter(0..all.len()).map(move |at| self.read_manifest(&all[at])).buffered(concurrency as usize)
     }
 
-    /// Fails if a backup was removed. A prune removes the manifest first, so files that are missing without it are no damage.
+    /// Fails if the backup's manifest was removed from the store. A prune deletes the manifest first, so once the
+    /// manifest is gone, missing files don't indicate corruption.
     pub(crate) async fn check_not_removed(&self, backup: &Backup) -> Result<()> {
         match self.head(&backup.object).await? {
             Some(_) => Ok(()),
@@ -133,7 +139,8 @@ impl Store {
         }
     }
 
-    /// Makes the backup exist. Returns `None` if the store has lost some of its files, or found them damaged.
+    /// Commits a backup by writing its manifest. Returns `None` if some of the backup's files are missing from the
+    /// store or marked as corrupt.
     pub(crate) async fn write_manifest(
         &self,
         manifest: Manifest,
@@ -144,20 +151,21 @@ impl Store {
         let bytes = serde_json::to_vec_pretty(&manifest).expect("it has only texts, numbers and lists");
         let id = sha256(&bytes)[..ID_DIGITS].to_owned();
         let time = UNIX_EPOCH + Duration::from_millis(manifest.millis);
-        // Some file systems take no colon.
+        // Some file systems don't allow colons in file names.
         let name = format!("{}-{id}.json", humantime::format_rfc3339_millis(time)).replace(':', "_");
 
         let term = lock.renew().await?;
         let mut rank = predecessor.rank;
         if term != predecessor.term {
-            // Another backup may have come in between.
+            // Another backup may have run while the lock wasn't held.
             let cluster = ClusterId(manifest.cluster.0);
             let latest = self.predecessor(cluster, lock).await?;
             latest.check_successor(cluster, manifest.revision_max())?;
             rank = latest.rank;
         }
 
-        // Within one term no prune has doomed a new file, or one of the predecessor. So their hashes need no look.
+        // Within a single lock term, no prune can have started deleting a new file or one of the predecessor's files,
+        // so their hash markers don't need to be checked.
         let has_files = if search == Search::Predecessor && term == predecessor.term {
             self.all_seem_intact(&Vec::from_iter(manifest.files())).await?
         } else {
@@ -171,7 +179,7 @@ impl Store {
         self.rank_above(rank, &id, time).await?;
         self.put(MANIFESTS, &name, bytes).await?;
 
-        // Between two terms a prune may have removed the files, which no manifest named yet.
+        // If the lock lapsed, a prune may have deleted the files while no manifest referenced them.
         if !lock.is_in(term) {
             let is_whole = match lock.renew().await {
                 Ok(_) => self.has_files_of(&manifest).await,
@@ -220,14 +228,15 @@ impl ListedManifest {
 }
 
 impl Backup {
-    /// It has no write that began after this time, by the same clock as [`Self::time`]. `None` for a backup by release
-    /// 0.1.5 or earlier, which may have writes from many seconds after its time.
+    /// Returns an upper bound on the backup's point in time: it contains no write that started later. This uses the
+    /// same clock as [`Self::time`]. Returns `None` for backups taken by release 0.1.5 or earlier, which may contain
+    /// writes from many seconds after their `time`.
     #[must_use]
     pub fn end_time(&self) -> Option<SystemTime> {
         self.time.checked_add(Duration::from_millis(self.manifest.span_millis?))
     }
 
-    /// The keys to which it is encrypted, for messages.
+    /// Formats the public keys that the backup is encrypted to, for use in messages.
     pub(crate) fn recipients(&self) -> String {
         Vec::from_iter(self.manifest.recipients.iter().map(|key| key.escape_debug().to_string())).join(" or ")
     }
@@ -252,7 +261,7 @@ impl Manifest {
         self.shards.iter().flat_map(|shard| &shard.files)
     }
 
-    /// The highest revision of any shard with keys. A recovery makes it leap.
+    /// Returns the highest revision of any data shard in the backup. A cluster recovery makes this value jump.
     pub(crate) fn revision_max(&self) -> u64 {
         self.shards.iter().filter(|shard| shard.arc.is_some()).map(|shard| shard.revision).max().unwrap_or(0)
     }
@@ -267,7 +276,7 @@ impl Shard {
         self.files.iter().map(|file| file.stored_bytes).fold(0, u64::saturating_add)
     }
 
-    /// The shard as the core's reader takes it.
+    /// Converts the manifest's shard entry into the form that the core's backup reader takes.
     pub(crate) fn to_read(&self) -> BackupShard {
         BackupShard {
             arc: self.arc.map(|[first, last]| shard_map::Arc { first: Position(first), last: Position(last) }),

@@ -1,19 +1,20 @@
-//! The place of backups: a directory, or a prefix in an object store.
+//! The backup store: a local directory, or a prefix in an object store.
 //!
 //! | object | contents |
 //! |---|---|
-//! | `backups/TIME-ID.json` | a [`manifest`]. It is written last, and only it makes a backup |
-//! | `order/ID-MILLIS` | nothing. This backup counts as one of that time in the [`listing`], since an earlier one has a later date |
-//! | `protected/ID` | nothing. This backup stays until it is removed by its id |
-//! | `files/SOURCE-RANDOM` | a checkpoint file, perhaps encrypted; see [`upload`] and [`download`] |
-//! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | nothing. It says that the file is complete, so that a later backup may use it |
-//! | `damaged/SOURCE-RANDOM` | nothing. A reader has found this file damaged, so no later backup uses it |
-//! | `orphans/HASH` | the names of the files that a backup has found in a store without manifests; see [`orphans`] |
-//! | `orphans/none` | nothing. The store was empty, and its first backup is not complete yet |
-//! | `running/RANDOM` | nothing; the [`lock`] of a backup |
-//! | `running/pin-ID-RANDOM` | nothing; a restore reads this backup, so [`prune`] leaves it |
+//! | `backups/TIME-ID.json` | A [`manifest`]. It is written last, and a backup only exists once its manifest does |
+//! | `order/ID-MILLIS` | Empty. Sorts this backup at the given time in the [`listing`], because an earlier backup has a later date |
+//! | `protected/ID` | Empty. This backup is kept until it is removed by id |
+//! | `files/SOURCE-RANDOM` | A checkpoint file, optionally encrypted. See [`upload`] and [`download`] |
+//! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | Empty. Marks the file as complete, so that later backups can reuse it |
+//! | `damaged/SOURCE-RANDOM` | Empty. A reader found this file to be corrupt, so later backups don't reuse it |
+//! | `orphans/HASH` | The names of the files that a backup found in a store without manifests. See [`orphans`] |
+//! | `orphans/none` | Empty. The store was empty, and its first backup hasn't completed yet |
+//! | `running/RANDOM` | Empty. The [`lock`] held by a backup |
+//! | `running/pin-ID-RANDOM` | Empty. A restore is reading this backup, so [`prune`] keeps it |
 //!
-//! Invariant: no file or manifest is ever overwritten, and no object with another kind of name is ever removed.
+//! Invariant: files and manifests are never overwritten, and objects whose names don't match these patterns are never
+//! deleted.
 
 mod cloud;
 mod directory;
@@ -61,24 +62,26 @@ use super::{
     tracker::Tracker,
 };
 
-/// The default of [`StoreOptions::jobs`].
+/// The default for [`StoreOptions::jobs`].
 pub const JOBS_DEFAULT: NonZeroUsize = NonZeroUsize::new(4).expect("it is not 0");
-/// A longer timeout counts as this one, so that no deadline overflows.
+/// Maximum store timeout. Longer timeouts are clamped to this value, so that deadlines can't overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// How a store is opened.
+/// Options for opening a backup store.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct StoreOptions {
-    /// Settings of an object store, named as its variables, such as `AWS_ENDPOINT`. They win over the environment's.
+    /// Object store settings, keyed by environment variable name, such as `AWS_ENDPOINT`. They take precedence over the
+    /// environment.
     pub settings: BTreeMap<String, String>,
-    /// Time for one request to the store, retries included; two minutes by default. A shorter outage fails no call.
+    /// Timeout for each request to the store, including retries. The default is two minutes. An outage shorter than
+    /// this doesn't cause any call to fail.
     pub timeout: Duration,
-    /// The text of an identity file of `age`, to read encrypted backups.
+    /// The contents of an `age` identity file, used to decrypt encrypted backups.
     pub identities: String,
-    /// So many shards are verified or restored at once, each on a thread and with about 50 MiB of memory.
+    /// Number of shards to verify or restore concurrently. Each uses one thread and about 50 MiB of memory.
     pub jobs: NonZeroUsize,
-    /// Follows and interrupts the calls on the store.
+    /// Reports the progress of operations on the store, and can interrupt them.
     pub tracker: Tracker,
 }
 
@@ -94,7 +97,7 @@ impl Default for StoreOptions {
     }
 }
 
-/// A directory or an object store with backups.
+/// A backup store: a directory or object store location that holds backups.
 #[derive(Clone)]
 pub struct Store {
     backend: Arc<StoreBackend>,
@@ -109,11 +112,12 @@ struct StoreBackend {
     objects: Arc<dyn ObjectStore>,
     directory: Option<Arc<Directory>>,
     cloud: Option<Cloud>,
-    /// The same objects with checksums on their uploads, once the bucket has shown that it demands them.
+    /// A client for the same bucket that sends checksums with uploads. It is set once the bucket turns out to require
+    /// them.
     with_checksums: OnceLock<Arc<dyn ObjectStore>>,
-    /// Whether a request has found the store full.
+    /// Whether a request failed because the store was full.
     was_full: AtomicBool,
-    /// Whether a write has shown that the bucket keeps deleted objects.
+    /// Whether a write's response showed that the bucket is versioned, and so retains deleted objects.
     is_versioned: AtomicBool,
 }
 
@@ -131,20 +135,25 @@ impl StoreBackend {
 }
 
 impl Store {
-    /// Opens a path, or a URL that begins with `file://`, `s3://`, `gs://` or `az://`. An object store takes its
-    /// credentials from the variables `AWS_*`, `GOOGLE_*` or `AZURE_*`. For it, ring becomes the process's provider of
-    /// rustls unless there is one.
+    /// Opens the backup store at `url`, which is either a path or a URL starting with `file://`, `s3://`, `gs://` or
+    /// `az://`.
+    ///
+    /// Object stores take their credentials from the `AWS_*`, `GOOGLE_*` or `AZURE_*` environment variables. Opening an
+    /// object store installs ring as the process's default rustls crypto provider, unless one is already installed.
     ///
     /// # Errors
-    /// `Invalid` for a wrong URL, setting or identity; `Store` if the directory is missing.
+    /// Fails with `Invalid` if the URL, a setting or an identity is invalid, or with `Store` if the directory doesn't
+    /// exist.
     pub async fn open(url: &str, options: StoreOptions) -> Result<Self> {
         Self::new(url, options, false).await
     }
 
-    /// The same, but a missing directory is made, for its owner alone.
+    /// Opens a backup store like [`Self::open`], but creates the directory if it doesn't exist, with access for its
+    /// owner only.
     ///
     /// # Errors
-    /// As [`Self::open`]. `Store` if the directory belongs on a file system of `/etc/fstab` that is not mounted.
+    /// Same as [`Self::open`]. Also fails with `Store` if the directory belongs on a file system in `/etc/fstab` that
+    /// isn't mounted.
     pub async fn create(url: &str, options: StoreOptions) -> Result<Self> {
         Self::new(url, options, true).await
     }
@@ -171,13 +180,13 @@ impl Store {
         Ok(Self { backend: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
     }
 
-    /// Its URL, for messages.
+    /// Returns the store's URL, for use in messages.
     pub(super) fn url(&self) -> &str {
         &self.url
     }
 }
 
-/// Neither shows a secret.
+/// Only prints the URL. Like the `Debug` output of `StoreOptions`, this omits all secrets.
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Store").field(&self.url).finish()
@@ -196,12 +205,12 @@ enum Address {
 }
 
 fn parse(text: &str) -> Result<Address> {
-    // It does not repeat the URL, which may hold a password.
+    // Don't include the URL in the error, since it may contain a password.
     let wrong = || {
         let forms = "a directory, file:///PATH, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH";
         Error::Invalid(format!("the place of backups is {forms}; credentials and an endpoint come from variables"))
     };
-    // A URL with a slash too few must not become a directory.
+    // A URL with a missing slash must not be mistaken for a directory.
     if !text.is_empty() && !text.split('/').next().is_some_and(|first| first.contains(':')) {
         return Ok(Address::Directory(text.into()));
     }
@@ -222,7 +231,7 @@ fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -
         Some(missing) if !path.join(MANIFESTS).exists() => {
             return Err(std::io::Error::other(format!("{missing}; mount it, or choose another directory")));
         }
-        // The table may be out of date, and a timer has written here before.
+        // Only warn, because fstab may be out of date and scheduled backups have written here before.
         Some(missing) => tracker.warn(format!("{missing}; these backups are on the disk below it")),
         None => {}
     }

@@ -1,9 +1,11 @@
-//! Keeps the files of backups whose manifests are away, as during a copy of the store or after a wrong `mv`.
+//! Protects backup files whose manifests are missing, for example while the store is being copied or after a mistaken
+//! `mv`.
 //!
-//! In a store without any manifest all files look unneeded, so a prune refuses to work there. A backup must go on, and its
-//! manifest would hide the loss from later prunes. So it first writes a list of the files that it has found, the *orphans*.
+//! In a store without any manifests, every file looks unreferenced, so a prune refuses to run. A backup must still
+//! succeed there, but its manifest would hide the loss from later prunes. So the backup first writes a list of the
+//! files that it found, the *orphans*.
 //!
-//! A first backup that fails also leaves files without a manifest. Its marker tells the two cases apart.
+//! A failed first backup also leaves files without a manifest. It writes a marker to distinguish the two cases.
 
 use std::{
     collections::BTreeSet,
@@ -24,23 +26,25 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 pub(super) const ORPHANS: &str = "orphans";
-/// The marker of a store whose first backup is not complete yet.
+/// The name of the marker object which indicates that the store's first backup hasn't completed yet.
 pub(super) const NO_ORPHANS: &str = "none";
-/// The days for which a list holds. Without an end, manifests that were deleted on purpose would cost their space for good.
+/// Number of days for which a list of orphaned files protects them from pruning. Without a limit, deliberately deleted
+/// manifests would leak their files' space permanently.
 pub(super) const ORPHAN_DAYS: u64 = 30;
 const LIST_NAME_DIGITS: usize = 16;
 
-/// The content of the lists.
+/// The combined contents of a store's lists of orphaned files (files whose manifests went missing).
 #[derive(Default)]
 pub(super) struct Orphans {
-    /// The files that stay.
+    /// The names of the orphaned files that a prune must keep.
     pub(super) files: BTreeSet<String>,
-    /// The lists that hold no longer.
+    /// The paths of the orphan lists that have expired and can be deleted.
     pub(super) ended_lists: Vec<Path>,
 }
 
 impl Store {
-    /// Prepares a store without manifests for a backup.
+    /// Prepares a store that has no manifests for a backup, by recording its existing files as orphans. If there are no
+    /// files, writes the first-backup marker instead.
     pub(crate) async fn record_orphans(&self) -> Result<()> {
         if !self.manifests().await?.is_empty() || self.awaits_first_backup().await? {
             return Ok(());
@@ -55,19 +59,20 @@ impl Store {
         Ok(self.put(ORPHANS, &sha256(list.as_bytes())[..LIST_NAME_DIGITS], list).await?)
     }
 
-    /// Ends the marker. That comes before a manifest is written, so that no crash leaves both.
+    /// Clears the first-backup marker. This must happen before a manifest is written, so that a crash can't leave both.
     pub(super) async fn expect_manifest(&self) -> Result<()> {
         if !self.awaits_first_backup().await? {
             return Ok(());
         }
         match self.delete(&path(ORPHANS, NO_ORPHANS)).await {
-            // Only an empty marker counts, since a timer may lack the right to delete.
+            // Only an empty marker counts, so overwrite it instead. A scheduled backup may not have delete permission.
             Err(failure) if failure.is_refusal() => Ok(self.put(ORPHANS, NO_ORPHANS, "ended").await?),
             deleted => Ok(deleted?),
         }
     }
 
-    /// Checks that a store without manifests may be pruned.
+    /// Checks that it is safe to prune a store that has no manifests. Fails if the store has backup files, unless they
+    /// are from an unfinished first backup.
     pub(super) async fn check_no_orphans(&self, files: &Files) -> Result<()> {
         if !files.files.keys().any(|name| is_file_name(name)) || self.awaits_first_backup().await? {
             return Ok(());
@@ -75,7 +80,8 @@ impl Store {
         Err(Error::Store(format!("nothing was removed: {}", self.manifests_are_missing())))
     }
 
-    /// Reads the lists. `now` is the store's time.
+    /// Reads the lists of orphaned files. `now` is the time on the store's clock. If `ends_all` is set, all lists are
+    /// treated as expired.
     pub(super) async fn orphans(&self, now: SystemTime, ends_all: bool) -> Result<Orphans> {
         let mut orphans = Orphans::default();
         for (name, list) in self.objects_in(ORPHANS).await? {

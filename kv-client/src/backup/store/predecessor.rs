@@ -1,8 +1,8 @@
-//! Finds the backup that a new one follows, and refuses a successor from an abandoned history.
+//! Finds the predecessor of a new backup, and rejects a new backup that comes from an abandoned history of the cluster.
 //!
-//! The nodes that a recovery has left behind keep the cluster's id, and may still reach the store. Their backups would
-//! count as the newest, and push out those of the recovered cluster. Only their revisions, which have not leapt, tell
-//! them apart.
+//! Nodes that were left behind by a recovery keep the cluster's id, and may still have access to the store. Their
+//! backups would count as the newest, and cause the recovered cluster's backups to be pruned. They can only be
+//! recognized by their revisions, which didn't get the recovery's revision bump.
 
 use std::time::SystemTime;
 
@@ -16,18 +16,19 @@ use super::{
 };
 use crate::backup::error::{Error, Result};
 
-/// The end of a store's list of backups.
+/// The latest state of a store's list of backups, which a new backup is appended to.
 pub(crate) struct Predecessor {
-    /// The last backup of the cluster, or else of any.
+    /// The latest backup of the same cluster or, if there is none, the latest backup of any cluster.
     pub(crate) backup: Option<Backup>,
-    /// The highest rank of any manifest.
+    /// The highest rank (sort time) of any manifest in the store.
     pub(super) rank: Option<SystemTime>,
-    /// Both hold while this term of the lock lasts.
+    /// The lock term in which `backup` and `rank` were read. They are only valid while this term lasts.
     pub(super) term: Term,
 }
 
 impl Store {
-    /// Finds the predecessor of a cluster's next backup. It warns of what is odd about the store.
+    /// Finds the predecessor for the next backup of `cluster`. Emits a warning if this is the first backup in a
+    /// directory, or if a backup is dated in the future.
     pub(crate) async fn predecessor(&self, cluster: ClusterId, lock: &StoreLock<'_>) -> Result<Predecessor> {
         let term = lock.term();
         let all = self.manifests().await?;
@@ -52,7 +53,8 @@ impl Store {
 }
 
 impl Predecessor {
-    /// Checks that a backup of this cluster, with this highest revision, may follow.
+    /// Checks that a new backup of `cluster` whose highest revision is `revision_max` can follow this predecessor.
+    /// Fails if the revision is so far behind that the cluster must have been recovered without these nodes.
     pub(crate) fn check_successor(&self, cluster: ClusterId, revision_max: u64) -> Result<()> {
         let Some(last) = self.backup.as_ref().filter(|last| last.cluster == cluster) else { return Ok(()) };
         let reached = last.manifest.revision_max();

@@ -1,10 +1,11 @@
-//! Removes old backups and their files, but none that a restore has *pinned* or an operator has *protected*.
+//! Deletes old backups and their files, except for backups that a restore has *pinned* or an operator has *protected*.
 //!
-//! A restore writes its pin, and then looks for the manifest. A prune removes manifests, and then looks for pins again
-//! before it removes files. So either the restore fails before it has begun, or its files stay.
+//! A restore writes its pin and then checks that the manifest exists. A prune deletes manifests and then rechecks the
+//! pins before it deletes any files. So either the restore fails before it starts, or its files are kept.
 //!
-//! Manifests go first, then hashes, then files, and each step is durable before the next. So no manifest outlives its files.
-//! A delete that lands late, after its term, meets only a file without a hash, on which no backup builds.
+//! Manifests are deleted first, then hash markers, then files, and each step is durable before the next starts. So a
+//! manifest never outlives its files. A delayed delete that arrives after its lock term can only hit a file without a
+//! hash marker, which no backup reuses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,44 +36,47 @@ use crate::backup::{
 };
 
 const PIN: &str = "pin-";
-/// A pin holds for so long, by the store's clock. It outlives its process, since an interrupted restore goes on later.
+/// How long a restore's pin protects a backup, measured by the store's clock. A pin outlives its process, because an
+/// interrupted restore can be resumed later.
 const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
 const CONCURRENT_DELETES_MAX: usize = 16;
-/// A prune begins anew when its term has ended. It fails after so many terms.
+/// Maximum number of attempts at a prune. The prune restarts whenever its lock term ends, and fails after this many
+/// terms.
 const TERMS_MAX: usize = 4;
 
-/// The result of a prune.
+/// The result of pruning a backup store.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Pruned {
-    /// The ids of the backups that were removed, the newest first.
+    /// The ids of the backups that were removed, newest first.
     pub removed: Vec<String>,
-    /// The number of backups that stay.
+    /// Number of backups that were kept.
     pub kept: usize,
-    /// Bytes of the files that were removed.
+    /// Total size in bytes of the files that were deleted.
     pub freed_bytes: u64,
 }
 
-/// The rules and the scope of one prune.
+/// The retention rules and scope of one prune.
 #[derive(Default)]
 pub(crate) struct PruneOptions {
     pub(crate) retention: Retention,
-    /// Only the backups of this cluster are removed. An empty successor must not push out those of a lost cluster.
+    /// If set, only this cluster's backups are removed. This stops the backups of an empty replacement cluster from
+    /// displacing those of a lost cluster.
     pub(crate) cluster: Option<ClusterId>,
-    /// Files that stay although no backup has them.
+    /// Names of files to keep even though no manifest references them.
     pub(crate) spared: BTreeSet<String>,
-    /// Whether the caller knows why the store may have no manifest.
+    /// Whether to prune even if the store has no manifests, because the caller knows why they are missing.
     pub(crate) allows_no_manifest: bool,
-    /// Whether the files go that were listed as [orphans](super::orphans).
+    /// Whether to also delete the files that are listed as [orphans](super::orphans).
     pub(crate) removes_orphans: bool,
 }
 
-/// The backups of a store, divided by the rules.
+/// The backups and files that a prune will keep or delete, according to the retention rules.
 #[derive(Default)]
 struct PrunePlan {
     old: Vec<ListedManifest>,
     kept: BTreeSet<String>,
-    /// The files of those that are kept, and the spared ones.
+    /// Names of the files to keep: those referenced by kept backups, plus the explicitly spared files.
     needed: BTreeSet<String>,
     ended_orphan_lists: Vec<Path>,
     ended_protections: Vec<Path>,
@@ -89,21 +93,25 @@ impl PrunePlan {
 }
 
 impl Store {
-    /// Keeps a backup for two days, whatever a [`Retention`] says. Call it before a restore, while backups may run.
+    /// Protects a backup from pruning for two days, regardless of any [`Retention`]. Call this before a restore if
+    /// backups may run concurrently.
     ///
     /// # Errors
-    /// `Store` if the store may only be read; a restore works all the same. `Invalid` if the backup is gone.
+    /// Fails with `Store` if the store is read-only, in which case a restore still works. Fails with `Invalid` if the
+    /// backup no longer exists.
     pub async fn pin(&self, backup: &Backup) -> Result<()> {
-        // A name of its own, since a prune may just be removing an old pin of this backup.
+        // Use a unique name, because a prune may be deleting an old pin of this backup right now.
         let name = format!("{PIN}{}-{:016x}", backup.id, fastrand::u64(..));
         self.tracker.run(async { Ok(self.put(RUNNING, &name, "").await?) }).await?;
         self.find(&At::Id(backup.id.clone())).await.map(drop)
     }
 
-    /// Keeps a backup until it is [removed](Self::remove) by its id. It counts for no rule of a [`Retention`].
+    /// Protects a backup from pruning until it is [removed](Self::remove) by id. A protected backup doesn't count
+    /// towards any [`Retention`] rule.
     ///
     /// # Errors
-    /// `Invalid` if there is no such backup. `Store` if the store fails, or a backup is writing to it.
+    /// Fails with `Invalid` if there is no such backup, or with `Store` if the store fails or a backup is writing to
+    /// it.
     pub async fn protect(&self, at: &At) -> Result<Backup> {
         let lock = StoreLock::new(self);
         let protecting = async {
@@ -120,21 +128,23 @@ impl Store {
         Ok(())
     }
 
-    /// Applies the rules to the backups of each cluster, and removes all files that no backup needs. It works in a full
-    /// store too. The newest backup of a cluster that has keys, and no known damage, always stays.
+    /// Applies the retention rules to each cluster's backups, and deletes all files that no remaining backup needs.
+    /// This works even if the store is full. For each cluster, the newest backup that contains keys and has no known
+    /// corruption is always kept.
     ///
     /// # Errors
-    /// If the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no manifest.
-    /// The backups that are left are whole.
+    /// Fails if the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no
+    /// manifests. The remaining backups are intact after a failure.
     pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
         self.lock_and_prune(&PruneOptions { retention: *retention, ..PruneOptions::default() }).await
     }
 
-    /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days. And it
-    /// gives up protected backups whose manifests are missing.
+    /// Prunes like [`Self::prune`], but also deletes orphaned files: files that are kept because all manifests are
+    /// missing, or were missing within the last 30 days. Protected backups whose manifests are missing are discarded
+    /// too.
     ///
     /// # Errors
-    /// If the store fails, a backup is writing to it, or a manifest can't be read.
+    /// Fails if the store fails, a backup is writing to it, or a manifest can't be read.
     pub async fn prune_with_orphans(&self, retention: &Retention) -> Result<Pruned> {
         let pruning = PruneOptions {
             retention: *retention,
@@ -145,15 +155,15 @@ impl Store {
         self.lock_and_prune(&pruning).await
     }
 
-    /// Says what [`Self::prune`] would remove.
+    /// Returns what [`Self::prune`] would remove, without deleting anything.
     ///
     /// # Errors
-    /// If the store fails, or a manifest can't be read.
+    /// Fails if the store fails, a manifest can't be read, or the store has files but no manifests.
     pub async fn preview_prune(&self, retention: &Retention) -> Result<Pruned> {
         let pruning = PruneOptions { retention: *retention, ..PruneOptions::default() };
         let previewing = async {
             let files = self.files().await?;
-            // The lock is not taken, so that reading is enough.
+            // Don't acquire the lock, so that read permission is enough.
             let plan = self.plan_prune(&pruning, &files, &StoreLock::new(self)).await?;
             let removed = plan.old.iter().map(|listed| listed.id.clone()).collect();
             Ok(Pruned { removed, kept: plan.kept.len(), freed_bytes: plan.unneeded_bytes(&files) })
@@ -161,11 +171,12 @@ impl Store {
         self.tracker.run(Box::pin(previewing)).await
     }
 
-    /// Removes backups by their ids, also damaged and protected ones, and all files that no other backup needs.
+    /// Removes the backups with the given ids, even if they are corrupt or protected, and deletes all files that no
+    /// other backup needs.
     ///
     /// # Errors
-    /// As [`Self::prune`]. `Invalid` if an id fits no backup, or one that a restore has [pinned](Self::pin), unless
-    /// `ends_pins` is set. Nothing is removed then.
+    /// Same as [`Self::prune`]. Also fails with `Invalid`, without removing anything, if an id matches no backup, or if
+    /// a restore has [pinned](Self::pin) one of the backups and `ends_pins` isn't set.
     pub async fn remove(&self, ids: &[String], ends_pins: bool) -> Result<Pruned> {
         let lock = StoreLock::to_free_space(self);
         let removing = async {
@@ -200,7 +211,7 @@ impl Store {
         self.with_lock(&lock, Box::pin(removing)).await
     }
 
-    /// Prunes under a lock of its own.
+    /// Acquires the store lock, prunes the store, and releases the lock.
     pub(crate) async fn lock_and_prune(&self, pruning: &PruneOptions) -> Result<Pruned> {
         let lock = StoreLock::to_free_space(self);
         self.with_lock(&lock, Box::pin(self.prune_with(pruning, &lock))).await
@@ -212,7 +223,7 @@ impl Store {
         result
     }
 
-    /// Prunes under a lock that the caller holds.
+    /// Prunes the store while the caller holds `lock`.
     pub(crate) async fn prune_with(&self, pruning: &PruneOptions, lock: &StoreLock<'_>) -> Result<Pruned> {
         self.tracker.begin("pruning", 0);
         let mut pruned = Pruned::default();
@@ -229,7 +240,8 @@ impl Store {
         Err(Error::Store(format!("{} has failed too often to keep the lock; run the command again", self.url)))
     }
 
-    /// Returns false if the term has ended first.
+    /// Makes one attempt at a prune. Returns `false` if it must be restarted, because the lock term ended or a new
+    /// backup appeared.
     async fn prune_in_one_term(
         &self,
         pruning: &PruneOptions,
@@ -247,7 +259,7 @@ impl Store {
         }
         pruned.removed.extend(plan.old.iter().map(|listed| listed.id.clone()));
 
-        // Nothing tells any more which files a pinned backup without a manifest has.
+        // Once a pinned backup's manifest is gone, there is no way to tell which files it needs.
         let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.is_active);
         if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !plan.kept.contains(&pin.backup)) {
             self.tracker.warn(format!(
@@ -261,7 +273,7 @@ impl Store {
             return Ok(false);
         }
 
-        // In a term without a marker, a backup may have come and gone while the hashes were still there.
+        // In a lock term without a marker, a whole backup may have run while the hash markers still existed.
         let left = self.manifests().await?;
         if left.iter().any(|listed| !plan.kept.contains(&listed.id)) {
             return Ok(false);
@@ -291,7 +303,7 @@ impl Store {
         if all.is_empty() && !pruning.allows_no_manifest {
             self.check_no_orphans(files).await?;
         }
-        // Nothing tells which files such a backup has.
+        // If a protected backup's manifest is missing, there is no way to tell which files it needs.
         let mut missing = self.objects_in(PROTECTED).await?;
         missing.retain(|id, _| is_hex(id, ID_DIGITS) && all.iter().all(|listed| listed.id != *id));
         if let Some(id) = missing.keys().next()
@@ -306,10 +318,10 @@ impl Store {
 
         let ended_protections = missing.into_values().map(|marker| marker.location).collect();
         let mut plan = PrunePlan { needed: pruning.spared.clone(), ended_protections, ..PrunePlan::default() };
-        // The clusters of which a backup stays that would bring keys back.
+        // The clusters for which we already keep an intact, non-empty backup.
         let mut covered = BTreeSet::new();
         all.reverse();
-        // Manifests are read twice, since all of them together may not fit into memory.
+        // Read the manifests a second time, because they may not all fit in memory.
         let mut backups = self.read_manifests(&all);
         while let Some(read) = backups.next().await {
             let backup = read??;
@@ -353,7 +365,7 @@ impl Store {
         }
     }
 
-    /// The ids of the backups that are protected, or that the retention keeps.
+    /// Returns the ids of the backups that are protected or kept by the retention rules.
     async fn kept_by_rules(
         &self,
         pruning: &PruneOptions,
@@ -381,7 +393,8 @@ impl Store {
         Ok(kept)
     }
 
-    /// Deletes objects of one folder, durably. Returns false if the term has ended, so that another backup may need them.
+    /// Durably deletes `objects` from one folder. Returns `false` if the lock term ended, in which case another backup
+    /// may need the remaining objects.
     async fn delete_all(
         &self,
         folder: &'static str,
@@ -389,14 +402,15 @@ impl Store {
         lock: &StoreLock<'_>,
         term: Term,
     ) -> Result<bool> {
-        // In a full store an earlier step may have made room for a marker, that of another backup too.
+        // Renew first: in a full store, an earlier step may have freed enough space for a lock marker, including
+        // another backup's.
         if !objects.is_empty() && lock.renew().await? != term {
             return Ok(false);
         }
         let delete = |object: Path| async move { if lock.is_in(term) { self.delete(&object).await } else { Ok(()) } };
         stream::iter(objects).map(delete).buffer_unordered(CONCURRENT_DELETES_MAX).try_collect::<()>().await?;
 
-        // Also without a delete: a manifest may have been removed by hand.
+        // Sync even if nothing was deleted, because a manifest may have been removed manually.
         self.in_directory("delete in", move |directory| directory.sync(folder)).await?;
         Ok(lock.is_in(term))
     }
@@ -415,7 +429,7 @@ impl Store {
 struct Pin {
     backup: String,
     object: Path,
-    /// False once it has run out.
+    /// Whether the pin still protects its backup, meaning that it hasn't expired.
     is_active: bool,
 }
 

@@ -1,7 +1,8 @@
-//! The requests to a store. Each has the store's timeout, within which it is tried again and again.
+//! Requests to a backup store. Each request is retried until the store's timeout elapses.
 //!
-//! `object_store` repeats a request after most failures. It gives up on a delete whose connection is reset, and on an answer
-//! that breaks off. Those are repeated here. So is a request that a proxy has swallowed, which would use up the whole timeout.
+//! `object_store` retries most failures itself, but not a delete whose connection is reset or a truncated response.
+//! This module retries those. It also resends requests that get no response, for example because a proxy dropped them,
+//! which would otherwise use up the whole timeout.
 
 use std::{
     collections::BTreeMap,
@@ -28,12 +29,14 @@ use super::{
     path,
 };
 
-/// The last attempt within the timeout gets this much longer, so that its answer is the one that is reported.
+/// Extra time allowed for the last retry within the store's timeout, so that its response is reported instead of a
+/// generic timeout.
 const LAST_ATTEMPT_GRACE: Duration = Duration::from_secs(1);
 
-/// A request without an answer is sent so many times within the timeout.
+/// Maximum number of times that a request without a response is sent (hedged) within the store's timeout.
 const SENDS_MAX: u32 = 4;
-/// A longer write may be slow without being lost, so it is not sent beside itself.
+/// Maximum size in bytes of a write that is hedged. A larger write may just be slow rather than lost, so no duplicate
+/// is sent while it is in flight.
 const HEDGED_BYTES_MAX: usize = 256 * 1024;
 
 pub(crate) type RequestResult<T> = Result<T, Failure>;
@@ -43,12 +46,13 @@ impl Store {
         self.backend.with_checksums.get().unwrap_or(&self.backend.objects)
     }
 
-    /// Whether a request has found the store full since the last call.
+    /// Returns whether a request failed because the store was full since the last call, and resets the flag.
     pub(crate) fn take_was_full(&self) -> bool {
         self.backend.was_full.swap(false, Ordering::Relaxed)
     }
 
-    /// Waits for work that makes up to so many requests in turn. The verb says in an error what could not be done.
+    /// Awaits `work` with a timeout that allows for `requests` sequential store requests. `verb` describes the
+    /// operation in error messages.
     pub(super) async fn wait_for<T, E: StdError + 'static>(
         &self,
         verb: &str,
@@ -65,7 +69,7 @@ impl Store {
         Err(failure)
     }
 
-    /// Makes a short request that does the same however often it is made.
+    /// Sends a small, idempotent request, with hedging and retries.
     async fn request_with_retries<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         verb: &str,
@@ -74,7 +78,8 @@ impl Store {
         self.retry_broken_connections(|| self.wait_for(verb, 1, self.hedged(&request))).await
     }
 
-    /// Sends a request again while it has no answer, and takes the first answer of any.
+    /// Sends a request, and sends duplicates periodically while there is no response. Returns the first response. Only
+    /// requests to cloud stores are duplicated.
     async fn hedged<F: Future>(&self, request: impl Fn() -> F) -> F::Output {
         let sends_max = if self.backend.cloud.is_some() { SENDS_MAX } else { 1 };
         let mut sent = FuturesUnordered::new();
@@ -102,7 +107,7 @@ impl Store {
         }
     }
 
-    /// The objects in a folder, by their names.
+    /// Lists the objects in one of the store's folders, keyed by name.
     pub(super) async fn objects_in(&self, folder: &str) -> RequestResult<BTreeMap<String, ObjectMeta>> {
         let list = || async {
             let mut listing = self.objects().list(Some(&folder.into()));
@@ -116,12 +121,12 @@ impl Store {
         self.retry_broken_connections(|| self.hedged(&list)).await
     }
 
-    /// `None` if the object is absent.
+    /// Returns an object's metadata, or `None` if the object doesn't exist.
     pub(super) async fn head(&self, object: &Path) -> RequestResult<Option<ObjectMeta>> {
         self.request_with_retries("read", || if_found(self.objects().head(object))).await
     }
 
-    /// Reads an object, or a range of it. `None` if it is absent.
+    /// Reads a whole object or a byte range of it. Returns `None` if the object doesn't exist.
     pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
         self.retry_broken_connections(|| self.read_once(object, range.clone())).await
     }
@@ -133,7 +138,7 @@ impl Store {
             return self.wait_for("read", 1, answer.bytes()).await.map(Some);
         }
 
-        // A slow link brings a chunk now and then. A connection that brings none is given up.
+        // A slow link still delivers a chunk occasionally. Abandon a connection that delivers none.
         let stalled =
             || Failure { cause: Cause::Broken, ..Failure::timed_out(&format!("read {}", self.url), self.timeout) };
         let mut chunks = answer.into_stream();
@@ -162,15 +167,17 @@ impl Store {
             written => written,
         }?;
 
-        // Google gives every object a generation, with or without versioning.
+        // Google Cloud Storage gives every object a generation number, even if versioning is disabled.
         let may_have_versions = self.backend.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
         let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
         self.backend.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
         self.chown_to_owner(&object).await
     }
 
-    /// A bucket with Object Lock answers 400 to an upload without a checksum. Some other stores refuse one that has it. So
-    /// the first write finds out which kind this is.
+    /// Retries an S3 write with a checksum, and enables checksums for all later uploads if it succeeds.
+    ///
+    /// A bucket with Object Lock rejects uploads without a checksum with HTTP 400, while some other stores reject
+    /// uploads that have one. So the first write detects which kind of store this is.
     async fn put_with_checksum(&self, object: &Path, bytes: Bytes) -> Option<PutResult> {
         let checked = self.backend.cloud.as_ref().filter(|cloud| cloud.vendor == Vendor::S3)?.open(true).ok()?;
         let written = self.request_with_retries("write to", || checked.put(object, bytes.clone().into())).await.ok()?;
@@ -192,7 +199,8 @@ impl Store {
         self.request_with_retries("delete in", || if_found(self.objects().delete(object))).await.map(drop)
     }
 
-    /// Works on the store's directory. `None` in an object store.
+    /// Runs `work` on the store's local directory, on a blocking thread. Returns `None` without running it if this is
+    /// an object store.
     pub(super) async fn in_directory<T: Send + 'static>(
         &self,
         verb: &str,
@@ -204,7 +212,7 @@ impl Store {
     }
 }
 
-/// Does work that may wait for a disk, before there is a store.
+/// Runs blocking disk IO with a timeout, for use before a `Store` exists.
 pub(super) async fn on_disk<T: Send + 'static>(
     doing: &str,
     time: Duration,

@@ -1,4 +1,4 @@
-//! The rules that say which backups stay.
+//! Retention rules, which determine the backups that a prune keeps.
 
 use std::{
     collections::BTreeSet,
@@ -7,24 +7,27 @@ use std::{
 
 const HOUR_SECONDS: u64 = 3_600;
 
-/// The backups of a cluster that stay. A backup stays if any rule keeps it. Without any rule, all stay.
+/// Rules for which of a cluster's backups to keep. A backup is kept if any rule keeps it. If no rule is set, all
+/// backups are kept.
 ///
-/// A rule for a period keeps the last backup of so many hours, days, weeks or months in UTC. Only periods that have a
-/// backup count, so a timer that has stood still loses none. Until every such rule has its count, the oldest backup stays too.
+/// A periodic rule keeps the last backup in each of the given number of most recent hours, days, weeks or months, in
+/// UTC. Only periods that have a backup count, so no backups are lost if the backup schedule stops for a while. The
+/// oldest backup is also kept until every periodic rule has reached its count.
 ///
-/// A backup with known damage takes no whole backup's place. Nor does one whose date contradicts those of the others.
+/// A backup with known corruption never displaces an intact backup. Nor does a backup whose date is inconsistent with
+/// the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
-    /// The newest backups.
+    /// Number of most recent backups to keep.
     pub last: usize,
-    /// Hours.
+    /// Number of hourly backups to keep.
     pub hourly: usize,
-    /// Days.
+    /// Number of daily backups to keep.
     pub daily: usize,
-    /// Weeks, which begin on Monday.
+    /// Number of weekly backups to keep. Weeks start on Monday.
     pub weekly: usize,
-    /// Months.
+    /// Number of monthly backups to keep.
     pub monthly: usize,
 }
 
@@ -34,15 +37,16 @@ impl Retention {
     }
 }
 
-/// The facts by which the rules judge a backup.
+/// The properties of a backup that the retention rules depend on.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
     pub(super) time: SystemTime,
-    /// False if it has known damage.
+    /// Whether the backup has no known corruption.
     pub(super) is_intact: bool,
 }
 
-/// Applies the rules to the backups of one cluster, in the order in which they were taken. Returns the indexes of those that stay.
+/// Applies the retention rules to one cluster's backups, which must be in the order in which they were taken. Returns
+/// the indexes of the backups to keep.
 pub(super) fn kept_by(retention: &Retention, backups: &[Candidate]) -> BTreeSet<usize> {
     let all: Vec<_> = backups.iter().map(|backup| backup.time).enumerate().collect();
     if retention.keeps_all() {
@@ -50,16 +54,17 @@ pub(super) fn kept_by(retention: &Retention, backups: &[Candidate]) -> BTreeSet<
     }
     let whole: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_intact).collect();
 
-    // A doubtful backup may still be of use, so it stays as long as any other would, but beside the one that it would replace.
+    // A corrupt or misdated backup may still be useful, so keep it as long as any other, but in addition to the backup
+    // that it would have displaced.
     let mut kept = apply(retention, &all);
     kept.extend(apply(retention, &whole));
     kept.extend(apply(&Retention { last: 0, ..*retention }, &with_rising_dates(&whole)));
     kept
 }
 
-/// The index of a backup, and its date.
+/// A backup's index in the list of backups, and its date.
 type Dated = (usize, SystemTime);
-/// Numbers the period in which a time lies.
+/// A function that maps a time to a number identifying its hour, day, week or month.
 type PeriodOf = fn(SystemTime) -> u64;
 
 fn apply(retention: &Retention, backups: &[Dated]) -> BTreeSet<usize> {
@@ -78,7 +83,7 @@ fn apply(retention: &Retention, backups: &[Dated]) -> BTreeSet<usize> {
                 kept.insert(*index);
             }
         }
-        // The rule asks to reach further back than any backup does.
+        // The rule reaches further back than the existing backups, so keep the oldest.
         if periods.len() < count {
             kept.extend(backups.first().map(|(index, _)| *index));
         }
@@ -86,10 +91,11 @@ fn apply(retention: &Retention, backups: &[Dated]) -> BTreeSet<usize> {
     kept
 }
 
-/// The longest subsequence whose dates never fall; of several, the one that was taken earliest. The other backups probably had
-/// a wrong clock. This machine's clock can't tell which, since it may be the wrong one.
+/// Returns the longest subsequence of `backups` with non-decreasing dates, preferring earlier backups if there is a
+/// tie. The remaining backups were probably taken with a wrong clock. The local clock can't be used to identify them,
+/// because it may be the wrong one.
 fn with_rising_dates(backups: &[Dated]) -> Vec<Dated> {
-    // `latest_starts[n]` is the latest date that `n` rising dates follow.
+    // `latest_starts[n]` is the latest date that is followed by a non-decreasing sequence of `n` dates.
     let mut latest_starts = Vec::new();
     let mut lengths = Vec::new();
     for (_, time) in backups.iter().rev() {
@@ -119,11 +125,11 @@ fn day_of(time: SystemTime) -> u64 {
 }
 
 fn week_of(time: SystemTime) -> u64 {
-    // The first day of 1970 was a Thursday.
+    // 1 January 1970 was a Thursday.
     (day_of(time) + 3) / 7
 }
 
-/// Such as 202701.
+/// Returns the UTC year and month of `time` as one number, for example 202701.
 fn month_of(time: SystemTime) -> u64 {
     humantime::format_rfc3339(time).to_string()[..7].replace('-', "").parse().expect("a date begins with digits")
 }
@@ -134,7 +140,8 @@ mod tests {
 
     use super::*;
 
-    /// Takes a backup in each of these hours of 2027, and prunes after each. Returns the times of those that are left.
+    /// Simulates taking a backup at each of `hours`, counted from the start of 2027, and pruning after each. Returns
+    /// the times of the remaining backups, newest first.
     fn left_of(hours: impl IntoIterator<Item = u64>, retention: Retention) -> Vec<String> {
         let first = humantime::parse_rfc3339("2027-01-01T00:30:00Z").unwrap();
         let mut backups = Vec::new();
@@ -170,7 +177,7 @@ mod tests {
         let none = Retention::default();
         assert_eq!(left_by(Retention { last: 2, ..none }), ["04-10T23", "04-10T22"]);
         assert_eq!(left_by(Retention { daily: 3, ..none }), ["04-10T23", "04-09T23", "04-08T23"]);
-        // The 4th of April is a Sunday.
+        // 4 April is a Sunday.
         assert_eq!(left_by(Retention { weekly: 3, ..none }), ["04-10T23", "04-04T23", "03-28T23"]);
         assert_eq!(
             left_by(Retention { monthly: 9, ..none }),

@@ -1,7 +1,8 @@
-//! Has `object_store` repeat a request whose refusal is transient, although its status blames the client.
+//! Makes `object_store` retry transient errors that have a 4xx status.
 //!
-//! S3 answers `400 RequestTimeout` if a body stalls on its way. `object_store` goes by the status alone, and would give up.
-//! Only here, below it, can one part of an upload be repeated without the others.
+//! S3 responds with `400 RequestTimeout` if a request body stalls in transit. `object_store` only considers the status,
+//! and wouldn't retry. This is handled in the HTTP layer beneath it, because only there can one part of a multipart
+//! upload be retried on its own.
 
 use object_store::{
     ClientOptions,
@@ -12,7 +13,8 @@ use object_store::{
 use reqwest::StatusCode;
 use tonic::async_trait;
 
-/// The codes for a request that stalled or was damaged on its way, that met another one, or that came too soon.
+/// S3 error codes for transient failures: the request stalled or was corrupted in transit, conflicted with another
+/// request, or was throttled.
 const CODES: [&str; 11] = [
     "RequestTimeout",
     "RequestTimeoutException",
@@ -51,7 +53,7 @@ impl HttpService for Service {
         let body = body.bytes().await?;
         let text = String::from_utf8_lossy(&body);
         if let Some(code) = CODES.iter().find(|code| text.contains(&format!("<Code>{code}</Code>"))) {
-            // This kind says that the request had no effect, so it is repeated whatever its method.
+            // This error kind means that the request had no effect, so it is retried regardless of its HTTP method.
             let cause = format!("it answers {} ({code})", head.status);
             return Err(HttpError::new_boxed(HttpErrorKind::Request, cause.into()));
         }

@@ -1,7 +1,8 @@
-//! Writes checkpoint files to a store, and finds those that it has already.
+//! Uploads checkpoint files to a backup store, and finds files that are already stored.
 //!
-//! A file's name begins with its *source*: a SHA-256 of the cluster, the shard, the recipients, and the name, size and
-//! hash that the node tells. So a backup knows which files it needs before it reads any, and spools none.
+//! A stored file's name starts with its *source*: a SHA-256 of the cluster id, the shard, the encryption recipients,
+//! and the file's name, size and hash as reported by the node. So a backup can determine which files it needs before
+//! reading any, and never has to spool a file locally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,38 +34,40 @@ use super::{
 };
 use crate::backup::error::{Error, Result};
 
-/// Bytes of one part of an upload, unless the file would have more than [`PARTS_MAX`]. Three are in memory at most.
+/// Part size in bytes for multipart uploads, unless the file would need more than [`PARTS_MAX`] parts. At most three
+/// parts per upload are in memory.
 const PART_BYTES: u64 = 8 * 1024 * 1024;
-/// S3 takes 10,000.
+/// Maximum number of parts in a multipart upload, kept below S3's limit of 10,000.
 const PARTS_MAX: u64 = 9_000;
-/// A file in a directory is written and synced in such parts. One sync of it all would stall a node's log on the same disk.
+/// Size in bytes of the parts in which files are written and fsynced in a directory store. Fsyncing a whole file in one
+/// go would stall the WAL of a node on the same disk.
 const SYNCED_PART_BYTES: u64 = 2 * 1024 * 1024;
 
-/// The files of one backup, on their way into a store.
+/// Tracks the files of one backup as they are uploaded to the store or reused from earlier backups.
 pub(crate) struct Uploads<'a> {
     store: &'a Store,
     cluster: ClusterId,
     recipients: Recipients,
-    /// The files of earlier backups that this one may use if they can be read, by their source.
+    /// Files from earlier backups that this backup can reuse if they are readable, keyed by source hash.
     earlier: Mutex<BTreeMap<String, File>>,
-    /// The files that this backup has written or found readable, by their source.
+    /// Files that this backup has uploaded or confirmed to be readable, keyed by source hash.
     ready: Mutex<BTreeMap<String, File>>,
-    /// Uploads that were dropped. The store keeps their parts until they are aborted.
+    /// Multipart uploads that were dropped before completing. The store retains their parts until they are aborted.
     unfinished: Mutex<Vec<BufWriter>>,
 }
 
-/// One file on its way.
+/// An in-progress upload of one checkpoint file.
 pub(crate) struct Upload<'a> {
     uploads: &'a Uploads<'a>,
     file: File,
     hasher: Context,
-    /// `None` once it is being completed.
+    /// The writer for the stored object. It is `None` once `finish` has started completing the upload.
     writer: Option<BufWriter>,
     encryption: Option<StreamWriter<CiphertextBuffer>>,
     encrypted: CiphertextBuffer,
 }
 
-/// The output of `age`, which writes to no asynchronous sink.
+/// A shared in-memory buffer for the ciphertext from `age`, which can't write to an async sink.
 #[derive(Clone, Default)]
 struct CiphertextBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -79,7 +82,8 @@ impl<'a> Uploads<'a> {
         self.recipients.keys().cloned().collect()
     }
 
-    /// Prepares a directory for the files. The caller holds the lock.
+    /// Prepares a directory store for uploads, and does nothing for an object store. The caller must hold the store
+    /// lock.
     pub(crate) async fn prepare(&self, search: Search) -> Result<()> {
         let preparing = self.store.in_directory("write to", move |directory| {
             if search == Search::WholeStore {
@@ -92,7 +96,7 @@ impl<'a> Uploads<'a> {
         Ok(())
     }
 
-    /// Finds the files in the store on which this backup may build.
+    /// Finds the files in the store that this backup can reuse.
     pub(crate) async fn find_earlier(&self, predecessor: Option<&Backup>, search: Search) -> Result<()> {
         let by_source = |file: File| (file.name[..SOURCE_DIGITS].to_owned(), file);
         if search == Search::Predecessor {
@@ -106,7 +110,8 @@ impl<'a> Uploads<'a> {
         let files = self.store.files().await?;
         let mut usable: Vec<_> = files.usable().collect();
 
-        // Of several copies the later one wins. The earlier was replaced for a reason, such as a doubt of the operator.
+        // If a file has several copies, prefer the latest. The earlier copy was replaced for a reason, for example
+        // because an operator distrusted it.
         let current: BTreeSet<_> =
             predecessor.iter().flat_map(|backup| backup.manifest.files()).map(|file| &file.name).collect();
         usable.sort_by_key(|file| (files.files[&file.name].last_modified, current.contains(&file.name)));
@@ -114,7 +119,8 @@ impl<'a> Uploads<'a> {
         Ok(())
     }
 
-    /// Forgets the files that have left the store since, or were found damaged. They are sent again.
+    /// Stops tracking files that have since been deleted from the store or marked as corrupt, so that they are uploaded
+    /// again.
     pub(crate) async fn forget_lost(&self) -> Result<()> {
         let files = self.store.files().await?;
         for known in [&self.earlier, &self.ready] {
@@ -123,14 +129,14 @@ impl<'a> Uploads<'a> {
         Ok(())
     }
 
-    /// Whether the store seems to have a node's file.
+    /// Returns whether the store appears to already have a copy of a node's checkpoint file.
     pub(crate) fn may_have(&self, shard: ShardId, file: &FileDescription) -> bool {
         let source = self.source(shard, file);
         [&self.ready, &self.earlier].iter().any(|known| lock(known).contains_key(&source))
     }
 
-    /// Takes an earlier copy of a node's file into this backup, if its first byte can be read. A listing also shows
-    /// objects that a bucket has archived.
+    /// Reuses an earlier copy of a node's checkpoint file for this backup, if there is one and its first byte is
+    /// readable. The read is needed because listings also include archived objects.
     pub(crate) async fn reuse(&self, shard: ShardId, file: &FileDescription) -> Result<()> {
         let source = self.source(shard, file);
         let Some(copy) = lock(&self.earlier).get(&source).cloned() else { return Ok(()) };
@@ -151,12 +157,12 @@ impl<'a> Uploads<'a> {
         Ok(())
     }
 
-    /// This backup's copy of a node's file.
+    /// Returns this backup's stored copy of a node's checkpoint file, if it was already uploaded or reused.
     pub(crate) fn copy_of(&self, shard: ShardId, file: &FileDescription) -> Option<File> {
         lock(&self.ready).get(&self.source(shard, file)).map(|copy| File { bytes: file.bytes, ..copy.clone() })
     }
 
-    /// The names of all files that this backup has so far.
+    /// Returns the names of all files that this backup has uploaded or reused so far.
     pub(crate) fn ready(&self) -> BTreeSet<String> {
         lock(&self.ready).values().map(|file| file.name.clone()).collect()
     }
@@ -189,7 +195,7 @@ impl<'a> Uploads<'a> {
         })
     }
 
-    /// Frees the parts of unfinished uploads, as far as the store allows it.
+    /// Aborts unfinished multipart uploads to free their parts, on a best-effort basis.
     pub(crate) async fn abort_unfinished(&self) {
         let mut unfinished = std::mem::take(&mut *lock(&self.unfinished));
         join_all(unfinished.iter_mut().map(BufWriter::abort)).await;
@@ -199,7 +205,7 @@ impl<'a> Uploads<'a> {
 const IN_MEMORY: &str = "age writes to memory";
 
 impl Upload<'_> {
-    /// Appends the next piece.
+    /// Appends `piece` to the file, encrypting it if the backup has recipients.
     pub(crate) async fn write(&mut self, piece: Bytes) -> RequestResult<()> {
         let Some(encryption) = &mut self.encryption else { return self.send(piece).await };
         encryption.write_all(&piece).expect(IN_MEMORY);
@@ -214,18 +220,18 @@ impl Upload<'_> {
         self.hasher.update(&bytes);
         self.file.stored_bytes += bytes.len() as u64;
         let writer = self.writer.as_mut().expect("only `finish` takes it");
-        // It may begin the upload, and then wait for a part.
+        // Allow for two requests: starting the multipart upload, and then uploading a part.
         self.uploads.store.wait_for("write to", 2, writer.put(bytes)).await
     }
 
-    /// Makes the file durable, and then says that it is complete.
+    /// Completes the upload so that the file is durable, and then writes the hash marker that records it as complete.
     pub(crate) async fn finish(mut self) -> RequestResult<()> {
         if let Some(encryption) = self.encryption.take() {
             self.send(encryption.finish().expect(IN_MEMORY).take()).await?;
         }
         let store = self.uploads.store;
         let mut writer = self.writer.take().expect("it is finished once");
-        // It waits for the last parts, and then completes the upload.
+        // Allow for two requests: finishing the last parts, and then completing the upload.
         if let Err(failure) = store.wait_for("write to", 2, writer.shutdown()).await
             && !self.has_arrived().await
         {
@@ -239,12 +245,15 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Whether only the answer was lost. Some stores refuse to complete an upload a second time. No other upload has this name.
+    /// Returns whether the upload succeeded despite an error, because only the response was lost. Some stores reject a
+    /// retried request to complete an upload. The object's name is unique, so finding it proves that this upload
+    /// succeeded.
     ///
-    /// The writer is not `Sync`, so a shared borrow would keep a backup from running in a spawned task.
+    /// This takes `&mut self` because the writer isn't `Sync`, so a shared borrow would prevent running a backup in a
+    /// spawned task.
     async fn has_arrived(&mut self) -> bool {
         let store = self.uploads.store;
-        // A file in a directory may be there without being durable.
+        // In a directory store, a file can exist without being durable.
         if store.backend.cloud.is_none() {
             return false;
         }

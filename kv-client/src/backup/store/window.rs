@@ -1,4 +1,4 @@
-//! Chooses the two backups around a span of time, and checks that they are of one history.
+//! Selects the two backups that bracket a time range, and checks that they belong to the same history of the cluster.
 
 use std::{
     ops::RangeInclusive,
@@ -20,35 +20,37 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// The last second of the year 9999, beyond which no time can be printed.
+/// The last second of the year 9999, as time since the Unix epoch. Later times can't be formatted.
 const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 const CHOOSE_BY_ID: &str = "give --from and --to the ids of two backups of `kv backup list`";
 
-/// One end of a [`Window`].
+/// Selects the backup at one end of a [`Window`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WindowEnd {
-    /// This backup.
+    /// Use this specific backup.
     Backup(At),
-    /// The nearest backup that leaves all of this time inside the window.
+    /// Use the nearest backup that keeps this whole time range inside the window.
     Time(RangeInclusive<SystemTime>),
 }
 
-/// Two backups of one history; made by [`Store::window`].
+/// Two backups from the same history of a cluster that bracket a period of changes, created by [`Store::window`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Window {
-    /// The backup from before the changes.
+    /// The backup taken before the changes.
     pub earlier: Backup,
-    /// The backup from after them.
+    /// The backup taken after the changes.
     pub later: Backup,
 }
 
 impl Store {
-    /// The last backup that certainly precedes `from`, and the first that follows `to`.
+    /// Returns the window between the last backup that definitely precedes `from` and the first backup that follows
+    /// `to`.
     ///
     /// # Errors
-    /// `Invalid` if either is missing or of another cluster, or if a recovery or a restore lies between them.
+    /// Fails with `Invalid` if either backup doesn't exist or belongs to a different cluster, or if a recovery or a
+    /// restore happened between them.
     pub async fn window(&self, from: &WindowEnd, to: &WindowEnd, cluster: ClusterId) -> Result<Window> {
         let all = self.tracker.run(self.manifests()).await?;
         let earlier = match from {
@@ -62,7 +64,7 @@ impl Store {
         };
         let later = of_cluster(later, cluster, "--to")?;
 
-        // A backup that the listing lacks was taken since.
+        // A backup that isn't in the listing was taken after it, so it sorts last.
         let place = |backup: &Backup| all.iter().position(|listed| listed.id == backup.id).unwrap_or(all.len());
         let is_reversed = matches!((from, to), (WindowEnd::Time(from), WindowEnd::Time(to)) if from.start() > to.end());
         if is_reversed || place(&earlier) > place(&later) {
@@ -109,7 +111,8 @@ impl Store {
     }
 }
 
-/// Refuses another cluster's backup, and names the option in each refusal.
+/// Checks that a found backup belongs to `cluster`, and prefixes any `Invalid` error with the name of the command-line
+/// `option`.
 fn of_cluster(found: Result<Backup>, cluster: ClusterId, option: &str) -> Result<Backup> {
     match found {
         Ok(backup) if backup.cluster != cluster => Err(Error::Invalid(format!(
@@ -121,7 +124,8 @@ fn of_cluster(found: Result<Backup>, cluster: ClusterId, option: &str) -> Result
     }
 }
 
-/// The number of backups that are dated before a time. They must also have been taken before all others.
+/// Returns the number of backups dated before `time`. Fails unless they were all taken before the remaining backups,
+/// since a clock must have been wrong otherwise.
 fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     if !all.is_sorted_by_key(|listed| listed.time >= time) {
         return Err(Error::Invalid(format!("a clock was wrong for a backup around that time; {CHOOSE_BY_ID}")));
@@ -129,16 +133,18 @@ fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     Ok(all.partition_point(|listed| listed.time < time))
 }
 
-/// A time by which the store had a manifest. For a backup of release 0.1.5 or earlier, only that bounds its cut.
+/// Returns a time by which the manifest was in the store. For backups from release 0.1.5 or earlier, this is the only
+/// upper bound on the backup's point in time.
 fn stored_by(listed: &ListedManifest) -> SystemTime {
     let modified = listed.object.last_modified;
-    // Some stores round down to seconds.
+    // Some stores round modification times down to whole seconds.
     let rounding = if modified.timestamp_subsec_nanos() == 0 { SECOND } else { Duration::ZERO };
     SystemTime::from(modified) + rounding
 }
 
 impl Window {
-    /// For each shard of the later backup, the places in the manifests of the earlier shard that had its keys, and of itself.
+    /// Matches each shard of the later backup with the shard that owned its keys in the earlier backup. Returns pairs
+    /// of manifest indexes, `(earlier, later)`. Fails if the backups are from different histories.
     pub(crate) fn pairs(&self) -> Result<Vec<(usize, usize)>> {
         let Self { earlier, later } = self;
         let parents: Vec<_> = earlier.manifest.shards.iter().map(|shard| shard.to_read()).collect();
@@ -159,10 +165,11 @@ impl Window {
     }
 }
 
-/// Whether writes alone explain the growth of a shard's revision between two times.
+/// Returns whether the growth of a shard's revision between two backups can be explained by ordinary writes, as opposed
+/// to the revision bump of a recovery or restore.
 ///
-/// Its size can't tell: a busy shard draws [`LEAP_MIN`] revisions in an hour. But no shard draws one each microsecond, so
-/// only a leap catches up with the clock.
+/// The size of the increase isn't enough to decide, because a busy shard uses [`LEAP_MIN`] revisions in an hour. But no
+/// shard uses one revision per microsecond, so only a bump can catch up with the clock-based revision floor.
 fn is_one_history((began, first): (SystemTime, u64), (ended, last): (SystemTime, u64)) -> bool {
     let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     let smallest_bump = Leap::new(micros(began), 0);
@@ -171,7 +178,7 @@ fn is_one_history((began, first): (SystemTime, u64), (ended, last): (SystemTime,
     !has_caught_up && last.checked_sub(first).is_some_and(|writes| writes < writes_max)
 }
 
-/// As for [`At`], but a day, a minute or a second stands for all of it.
+/// Parses the same syntax as [`At`], except that a time given to the day, minute or second means that entire period.
 impl FromStr for WindowEnd {
     type Err = Error;
 

@@ -1,7 +1,7 @@
-//! One job of a worker, from its claim to its verdict.
+//! Runs one of a worker's jobs, from the claim until the delivery is settled.
 //!
-//! Invariant: a message is acknowledged only after its handler has succeeded. Any other verdict is sent only after the
-//! handler has ended, so that the next attempt does not run beside it.
+//! Invariant: a message is only acknowledged after its handler succeeded. Any other result is only sent after the
+//! handler has terminated, so that the next attempt doesn't run concurrently with it.
 
 use std::{any::Any, ops::Deref, sync::Arc, time::Duration};
 
@@ -21,8 +21,8 @@ use crate::{
 
 pub(super) type Handler = Box<dyn Fn(Job) -> BoxFuture<'static, std::result::Result<(), JobError>> + Send + Sync>;
 
-/// A [`Delivery`] in the hands of a worker's handler. The handler's result settles it, unless the handler has done that
-/// itself, as in a [transaction](crate::Transaction::ack).
+/// A [`Delivery`] passed to a worker's handler. The worker settles it according to the handler's result, unless the
+/// handler already settled it, for example in a [transaction](crate::Transaction::ack).
 #[derive(Clone, Debug)]
 pub struct Job {
     delivery: Delivery,
@@ -38,28 +38,29 @@ impl Deref for Job {
 }
 
 impl Job {
-    /// Waits until the worker cancels this job. The handler then has its [grace](super::Work::grace) to clean up.
+    /// Waits until the worker cancels this job. The handler then has the [grace period](super::Work::grace) to clean
+    /// up.
     pub async fn cancelled(&self) {
-        // An error means that the worker is gone, which ends the job too.
+        // An error means that the worker was dropped, which also cancels the job.
         drop(self.is_cancelled.clone().wait_for(|is_cancelled| *is_cancelled).await);
     }
 }
 
-/// All that the jobs of one worker share.
+/// The handler, settings and shutdown signals shared by all jobs of one worker.
 pub(super) struct JobContext {
     pub(super) handler: Handler,
     pub(super) visibility: Duration,
     pub(super) hold: Duration,
     pub(super) grace: Duration,
     pub(super) retries_outages: bool,
-    /// The worker claims nothing more.
+    /// Fires when the worker stops claiming new messages.
     pub(super) stop: Signal,
-    /// The drain is over.
+    /// Fires when running jobs must be cancelled, because the drain period is over or was cut short.
     pub(super) cancel: Signal,
     pub(super) report: Box<dyn Fn(Trouble<'_>) + Send + Sync>,
 }
 
-/// The end of a job.
+/// How a job finished, which determines the counter it adds to in the worker's totals.
 pub(super) enum JobOutcome {
     Done,
     Failed,
@@ -67,20 +68,20 @@ pub(super) enum JobOutcome {
     Lost,
 }
 
-/// The end of a handler.
+/// How the execution of a job's handler ended.
 enum HandlerOutcome {
     Succeeded,
     Failed(Nack),
-    /// The worker stops, and the message is not at fault.
+    /// The worker is shutting down, so the attempt doesn't count against the message.
     Stopped,
-    /// The group has taken the message back.
+    /// The worker lost its lease, because the group reclaimed the message.
     Lost,
 }
 
 pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Result<JobOutcome> {
     let delivery = &*delivery;
 
-    // The claim may have taken so long that another consumer has the message by now.
+    // The claim may have been so slow that another consumer has the message by now. If so, the renewal detects it.
     let is_held = async {
         if delivery.age() < context.visibility / 2 {
             return Ok(true);
@@ -113,7 +114,8 @@ pub(super) async fn run(delivery: Arc<Delivery>, context: Arc<JobContext>) -> Re
     settle(delivery, &disposition, end, &context).await
 }
 
-/// The nearest failure that the cluster takes. A refusal would end the whole worker because of one message.
+/// Adjusts a `Nack` to the closest equivalent that the cluster accepts. Otherwise, a rejection for one message would
+/// terminate the whole worker.
 async fn supported_nack(nack: Nack, delivery: &Delivery) -> Result<Nack> {
     let level = delivery.group.topic.client().backend.level().await?;
     let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
@@ -124,9 +126,9 @@ fn has_fired(signal: &Signal) -> bool {
     signal.clone().now_or_never().is_some()
 }
 
-/// Runs the handler to its end, and keeps its message meanwhile.
+/// Runs the handler until it finishes or is cancelled, renewing the message's lease in the meantime.
 async fn handle(delivery: &Delivery, context: &Arc<JobContext>) -> Result<HandlerOutcome> {
-    // In a task of its own, the handler can neither hold up the extensions nor end the worker by a panic.
+    // Run the handler in its own task, so that it can't block lease renewals, and a panic can't take down the worker.
     let (cancel, is_cancelled) = watch::channel(false);
     let job = Job { delivery: delivery.clone(), is_cancelled };
     let mut task = JoinSet::new();
@@ -138,7 +140,7 @@ async fn handle(delivery: &Delivery, context: &Arc<JobContext>) -> Result<Handle
         biased;
         Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
             None => HandlerOutcome::Succeeded,
-            // The stop may be the cause, as when one signal has reached a whole group of processes.
+            // The shutdown may have caused the failure, for example if a signal was sent to a whole process group.
             Some(_) if has_fired(&context.stop) => HandlerOutcome::Stopped,
             Some(nack) => HandlerOutcome::Failed(nack),
         }),
@@ -163,7 +165,7 @@ async fn handle(delivery: &Delivery, context: &Arc<JobContext>) -> Result<Handle
     cause.map(|cause| if has_succeeded { HandlerOutcome::Succeeded } else { cause })
 }
 
-/// `None` if the handler has succeeded.
+/// Converts a handler's error or panic into a `Nack`. Returns `None` if the handler succeeded.
 fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinError>) -> Option<Nack> {
     let text_of = |panic: Box<dyn Any + Send>| {
         let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
@@ -175,19 +177,20 @@ fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinErr
     }
 }
 
-/// Extends the visibility time. It ends only when the delivery is lost.
+/// Keeps renewing a delivery's visibility timeout. Only returns if the lease is lost or a permanent error occurs.
 async fn keep_alive(delivery: &Delivery, context: &JobContext) -> Result<()> {
     delivery.keep_and_report(&|error| (context.report)(Trouble::Outage(error))).await?;
 
-    // The handler has settled the message itself, and may have more to do.
+    // The handler settled the message itself, and may still have work to do.
     if delivery.is_settling() {
         std::future::pending::<()>().await;
     }
     Ok(())
 }
 
-/// Sends a verdict until the cluster takes it. It counts even after the visibility time, unless another consumer has
-/// claimed the message. So a job that has ended during an outage does not run again.
+/// Sends a job's result to the cluster, retrying after transient errors. The result is accepted even after the
+/// visibility timeout, unless another consumer claimed the message. So a job that finishes during an outage doesn't run
+/// again.
 async fn settle(
     delivery: &Delivery,
     disposition: &Disposition,
@@ -195,7 +198,7 @@ async fn settle(
     context: &JobContext,
 ) -> Result<JobOutcome> {
     let began = Instant::now();
-    // After an unknown outcome, it may be this very verdict that makes the next try late.
+    // After an unknown outcome, a retry may be rejected as late precisely because the earlier attempt succeeded.
     let mut may_be_settled = delivery.is_settling();
     loop {
         let error = match delivery.group.settle_batch(&[delivery.id()], disposition).await {

@@ -1,7 +1,7 @@
-//! A worker: it runs a handler for each message of a group, several at once.
+//! A worker that runs a handler for each of a consumer group's messages, several at a time.
 //!
-//! It claims only for free slots, so a busy worker hides no message from an idle one. [`job`] takes each delivery from
-//! its claim to its verdict.
+//! The worker only claims messages for free slots, so a busy worker doesn't withhold messages from an idle one. [`job`]
+//! handles each delivery from its claim until it is settled.
 
 mod job;
 
@@ -37,23 +37,25 @@ use crate::{
     model::error::{Error, Result},
 };
 
-/// Most jobs of one worker; more are refused. A partition has no more pending deliveries for a group.
+/// Maximum number of concurrent jobs per worker. Higher values are rejected. This equals the limit on a group's pending
+/// deliveries in one partition.
 pub const CONCURRENCY_MAX: usize = kv_core::topic::PENDING_MAX;
 const HOLD_DEFAULT: Duration = Duration::from_secs(3_600);
 const DRAIN_DEFAULT: Duration = Duration::from_secs(5);
-/// After a cancellation a claim that is under way may take so long, so that its messages can be given back.
+/// How long to wait for an in-flight claim after the worker is cancelled, so that the claimed messages can be released.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 
-/// The error of a handler. `?` converts any error to it. A [`Nack`](super::Nack) also sets the fate of the message.
-/// The error's text becomes the reason of the failed attempt.
+/// The error type of a worker's handler. `?` converts any error into it, and the error's text becomes the reason for
+/// the failed attempt. Return a [`Nack`](super::Nack) to also control how the message is retried.
 pub type JobError = Box<dyn StdError + Send + Sync>;
 
-/// An event that any number of tasks can wait for.
+/// A one-shot event that any number of tasks can await.
 type Signal = Shared<BoxFuture<'static, ()>>;
 
-/// A worker; made by [`Consume::work`]. It runs while it is awaited.
+/// A worker that processes a consumer group's messages, created by [`Consume::work`]. It runs while it is being
+/// awaited.
 ///
-/// If it is dropped, its handlers are dropped too, and their messages come again after their visibility time.
+/// Dropping the worker also drops its running handlers. Their messages are redelivered after the visibility timeout.
 #[must_use = "nothing is consumed until it is awaited"]
 pub struct Work {
     consume: Consume,
@@ -69,38 +71,40 @@ pub struct Work {
     report: Box<dyn Fn(Trouble<'_>) + Send + Sync>,
 }
 
-/// Something that has gone wrong, and that the worker outlasts.
+/// A non-fatal problem that a worker reports to the application.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Trouble<'a> {
-    /// A call has failed for a cause that may pass. The worker tries again.
+    /// A request failed with a transient error. The worker will retry it.
     Outage(&'a Error),
-    /// An attempt has failed, for this reason.
+    /// The handler failed to process this delivery, for the given reason.
     Failed(&'a Delivery, &'a str),
-    /// The group has taken the message back after its visibility time. It may be worked on again.
+    /// The delivery's visibility timeout expired and the group reclaimed the message, so it may be processed again.
     Lost(&'a Delivery),
-    /// The worker has ended before the cluster took its verdict. The message may come again.
+    /// The worker gave up before the cluster accepted the job's result, so the message may be redelivered.
     Unsettled(&'a Delivery),
 }
 
-/// The numbers of a worker's deliveries, by their ends.
+/// Counts of a worker's deliveries by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Worked {
-    /// Those that were acknowledged.
+    /// Number of deliveries that were acknowledged.
     pub done: u64,
-    /// Those whose handler has failed.
+    /// Number of deliveries whose handler failed.
     pub failed: u64,
-    /// Those that were given back at the stop.
+    /// Number of deliveries that were released because the worker was stopping.
     pub released: u64,
-    /// Those that the group has taken back, or whose verdict may not have reached it.
+    /// Number of deliveries that the group reclaimed, or whose result may not have reached the cluster.
     pub lost: u64,
 }
 
 impl Consume {
-    /// Runs a handler for each message. Success acknowledges the message; an error or a panic
-    /// [fails](Delivery::fail) the attempt. The worker extends the visibility time while the handler runs, and outlasts
-    /// outages. If the group takes a message back all the same, the worker cancels that handler.
+    /// Creates a worker that runs `handler` for each message. If the handler succeeds, the message is acknowledged. An
+    /// error or a panic [fails](Delivery::fail) the attempt.
+    ///
+    /// The worker extends the visibility timeout while the handler runs, and keeps running through outages. If the
+    /// group nevertheless reclaims a message, the worker cancels its handler.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -118,7 +122,8 @@ impl Consume {
     /// ```
     ///
     /// # Errors
-    /// As [`Topic::consume`](super::Topic::consume). The worker ends at an error that can't pass, as when the topic is deleted.
+    /// Same as [`Topic::consume`](super::Topic::consume). The worker terminates on a permanent error, for example if
+    /// the topic is deleted.
     pub fn work<F>(self, handler: impl Fn(Job) -> F + Send + Sync + 'static) -> Work
     where
         F: Future<Output = std::result::Result<(), JobError>> + Send + 'static,
@@ -140,48 +145,53 @@ impl Consume {
 }
 
 impl Work {
-    /// Runs up to so many handlers at once, 1 to 1,024. The default is 1.
+    /// Sets the maximum number of handlers that run concurrently, from 1 to 1,024. The default is 1.
     pub fn concurrency(self, concurrency: usize) -> Self {
         Self { concurrency, ..self }
     }
 
-    /// Cancels a handler that runs for longer, and fails its attempt. The default is one hour.
+    /// Sets the maximum time that a handler may run before it is cancelled and its attempt fails. The default is one
+    /// hour.
     pub fn hold(self, hold: Duration) -> Self {
         Self { hold, ..self }
     }
 
-    /// Stops when this future ends: the worker claims nothing more, and [drains](Self::drain).
+    /// Shuts the worker down gracefully when `stop` completes: it stops claiming messages and [drains](Self::drain) its
+    /// running jobs.
     pub fn stop(self, stop: impl Future + Send + 'static) -> Self {
         Self { stop: stop.map(drop).boxed(), ..self }
     }
 
-    /// Sets the time that running handlers have after a stop, 5 seconds by default. Then the worker cancels them. A
-    /// message whose handler is cancelled, or fails after the stop, goes back without losing an attempt.
+    /// Sets how long running handlers may continue after a stop before the worker cancels them. The default is 5
+    /// seconds. If a handler is cancelled this way or fails after the stop, its message is released without using up an
+    /// attempt.
     pub fn drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }
 
-    /// Stops without a drain when this future ends. That also cuts a drain short.
+    /// Stops the worker without draining when `cancel` completes. This also ends a drain that is in progress.
     pub fn cancel(self, cancel: impl Future + Send + 'static) -> Self {
         Self { cancel: cancel.map(drop).boxed(), ..self }
     }
 
-    /// Lets a handler go on for this time after [`Job::cancelled`], to clean up. By default it is dropped at once.
+    /// Sets how long a handler may keep running to clean up after [`Job::cancelled`] completes. By default, a cancelled
+    /// handler is dropped immediately.
     pub fn grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
     }
 
-    /// Ends after so many deliveries.
+    /// Makes the worker finish after `limit` deliveries.
     pub fn limit(self, limit: u64) -> Self {
         Self { limit, ..self }
     }
 
-    /// Ends once it has had nothing to do for this time. Such a worker also ends at an outage, with that error.
+    /// Makes the worker finish once it has been idle for this long. With this option, the worker also fails with the
+    /// error from an outage instead of retrying.
     pub fn until_idle(self, idle: Duration) -> Self {
         Self { idle: Some(idle), ..self }
     }
 
-    /// Calls this function for each trouble. By default each is a warning of `tracing`.
+    /// Sets a callback for non-fatal problems. By default, they are logged as `tracing` warnings.
     pub fn on_trouble(self, report: impl Fn(Trouble<'_>) + Send + Sync + 'static) -> Self {
         Self { report: Box::new(report), ..self }
     }
@@ -191,7 +201,7 @@ impl Work {
             return Err(invalid(format!("a worker runs 1 to {CONCURRENCY_MAX} jobs at once")));
         }
 
-        // An error that can't pass cancels all jobs, as the application can.
+        // A permanent error cancels all jobs, just like a cancellation by the application.
         let failed = Arc::new(Notify::new());
         let has_failed = Arc::clone(&failed);
         let cancel = either(self.cancel, async move { has_failed.notified().await });
@@ -249,20 +259,21 @@ struct Worker {
     context: Arc<JobContext>,
     concurrency: usize,
     idle: Option<Duration>,
-    /// The number of deliveries that it may still claim.
+    /// Number of messages that the worker may still claim before it reaches its limit.
     remaining: u64,
     jobs: JoinSet<Result<JobOutcome>>,
-    /// The deliveries of its jobs.
+    /// Weak references to the deliveries of running jobs, used to check for leases that are about to expire.
     held: Vec<Weak<Delivery>>,
     worked: Worked,
 }
 
 impl Worker {
-    /// Claims messages and starts their jobs, until it is to claim no more.
+    /// Claims messages and starts a job for each, until the worker is stopped, reaches its limit or times out as idle.
     async fn feed(&mut self) -> Result<()> {
         let Some(mut claims) = self.join().await? else { return Ok(()) };
         let mut idle_since = Instant::now();
-        // Whether it has read the partitions since its last job. Waits may not have told it of a message yet.
+        // Whether the partitions were polled since the last job finished. Poll before exiting as idle, because the long
+        // polls may not have reported a new message yet.
         let mut has_polled = true;
 
         while self.remaining > 0 {
@@ -298,7 +309,7 @@ impl Worker {
         Ok(())
     }
 
-    /// `None` after a stop.
+    /// Joins the consumer group, retrying after transient errors. Returns `None` if the worker is stopped first.
     async fn join(&mut self) -> Result<Option<Claims>> {
         loop {
             let joined = tokio::select! {
@@ -314,7 +325,7 @@ impl Worker {
     }
 
     async fn claim(&mut self, claims: &mut Claims, number: usize, count: usize) -> Result<()> {
-        // After an outage a claim could overtake the extension or the verdict of a job, and so start that job again.
+        // After an outage, a claim could overtake a job's lease renewal or result, and start the same job again.
         self.held.retain(|delivery| delivery.strong_count() > 0);
         if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_expiring()) {
             claims.scheduler.requeue(number);
@@ -341,7 +352,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Pauses after an error that may pass, and returns any other.
+    /// Reports a transient error and backs off, if the worker retries outages. Otherwise, returns the error.
     async fn back_off_or_fail(&mut self, error: Error) -> Result<()> {
         if !(error.may_pass() && self.context.retries_outages) {
             return Err(error);
