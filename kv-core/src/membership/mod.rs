@@ -1,4 +1,5 @@
-//! Which nodes form a cluster, and which shards each holds: founding, identities, placement and the planner of moves.
+//! Cluster membership and shard assignment: bootstrap, node identities, replica placement and the planner that moves
+//! replicas.
 
 pub mod bootstrap;
 pub mod identity;

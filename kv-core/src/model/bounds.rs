@@ -1,4 +1,4 @@
-//! The only ways to make a [`Key`], a [`Value`] or a [`Ttl`]. Each checks the bounds, so that no other code has to.
+//! The only constructors of [`Key`], [`Value`] and [`Ttl`]. Each validates its bounds, so that no other code has to.
 
 use std::num::NonZeroU64;
 
@@ -11,10 +11,10 @@ use super::{
 };
 
 impl Key {
-    /// A key of these bytes.
+    /// Creates a key from the given bytes.
     ///
     /// # Errors
-    /// `Invalid` if it is empty or longer than [`KEY_BYTES_MAX`].
+    /// Returns `Invalid` if the key is empty or larger than [`KEY_BYTES_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         if bytes.is_empty() {
@@ -31,10 +31,10 @@ impl Key {
 }
 
 impl Value {
-    /// A value of these bytes.
+    /// Creates a value from the given bytes.
     ///
     /// # Errors
-    /// `Invalid` if it is longer than [`VALUE_BYTES_MAX`].
+    /// Returns `Invalid` if the value is larger than [`VALUE_BYTES_MAX`].
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         if bytes.len() > VALUE_BYTES_MAX {
@@ -48,22 +48,22 @@ impl Value {
 }
 
 impl Ttl {
-    /// A time to live of so many milliseconds.
+    /// Creates a TTL from a number of milliseconds.
     ///
     /// # Errors
-    /// `Invalid` if it is 0 or above [`Self::MILLIS_MAX`].
+    /// Returns `Invalid` if `millis` is 0 or above [`Self::MILLIS_MAX`].
     pub fn from_millis(millis: u64) -> Result<Self, Error> {
         let within = NonZeroU64::new(millis).filter(|millis| millis.get() <= Self::MILLIS_MAX);
         within.map(Self).ok_or_else(|| Error::invalid("a time to live is between 1 millisecond and 100 years"))
     }
 
-    /// The time to live within the bounds that is nearest to these milliseconds.
+    /// Creates a TTL from a number of milliseconds, clamping it to the valid range.
     #[must_use]
     pub fn clamped(millis: u64) -> Self {
         Self(NonZeroU64::new(millis.min(Self::MILLIS_MAX)).unwrap_or(NonZeroU64::MIN))
     }
 
-    /// Reads a varint of milliseconds; 0 stands for none.
+    /// Decodes an optional TTL from a varint of milliseconds, where 0 means no TTL.
     pub(crate) fn decode(reader: &mut Reader) -> Result<Option<Self>, CodecError> {
         match reader.varint()? {
             0 => Ok(None),

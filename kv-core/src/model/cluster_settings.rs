@@ -1,6 +1,6 @@
-//! The settings that change while the cluster runs. The meta shard stores them from level 3 on.
+//! Cluster-wide settings that can be changed at runtime. The meta shard stores them from level 3.
 //!
-//! Each is a number. Where the cluster has none, every node goes by its own.
+//! Every setting is a number. If a setting has no cluster-wide value, each node uses its local value.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -9,53 +9,57 @@ use super::{
     level::Level,
 };
 
-/// Least rate of moves, and least size for splits. At a lower rate a stream would be given up between two pieces.
+/// Minimum non-zero value of the replica move rate (bytes per second) and of the split size (bytes). At a lower rate, a
+/// transfer would time out between two chunks.
 pub const MOVED_BYTES_MIN: u64 = 65_536;
-/// The default of [`Setting::RepairMinutes`].
+/// The default value of [`Setting::RepairMinutes`].
 pub const REPAIR_MINUTES_DEFAULT: u32 = 10;
-/// The values of [`Setting::LogLevel`].
+/// The log level names. The value of [`Setting::LogLevel`] is an index into this array.
 pub const LOG_LEVELS: [&str; 4] = ["error", "warn", "info", "debug"];
-/// The default of [`Setting::SlowMs`].
+/// The default value of [`Setting::SlowMs`].
 pub const SLOW_MS_DEFAULT: u64 = 10;
-/// The values of [`Setting::Leaders`].
+/// The names of the leader placement modes. The value of [`Setting::Leaders`] is an index into this array.
 pub const LEADER_MODES: [&str; 2] = ["spread", "gathered"];
 
-/// Level 3 has so many settings. Each encoding has these, and later ones only as far as one is set.
+/// Number of settings that exist at feature level 3. The encoding always includes these, and includes later settings
+/// only up to the last one that is set.
 const SETTINGS_OF_LEVEL_3: usize = 7;
 
-/// The value of [`Setting::LeaderZone`] that stands for a zone.
+/// Hashes a zone name to the number that represents it in [`Setting::LeaderZone`].
 #[must_use]
 pub fn zone_hash(zone: &str) -> u64 {
     xxh3_64(zone.as_bytes())
 }
 
-/// A setting. Its position here is stored, so a new one goes to the end, and needs a level.
+/// A cluster-wide setting that can be changed at runtime. The variant's position is stored on disk, so a new setting
+/// must be added at the end, and needs a new feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
-    /// The number of replicas of each shard but the meta shard.
+    /// The replication factor: the number of replicas of every shard except the meta shard.
     Replication,
-    /// Bytes that a node sends to new replicas in a second; 0 for no limit.
+    /// Maximum rate at which a node sends data to new replicas, in bytes per second. 0 means unlimited.
     MoveBytesPerSecond,
-    /// The size beyond which a shard is split; 0 for never.
+    /// The size in bytes above which a shard is split. 0 disables splitting by size.
     SplitBytes,
-    /// A cluster that has grown splits until it has so many shards for each node.
+    /// Target number of shards per node. A cluster that has grown splits shards until it reaches this number.
     ShardsPerNode,
-    /// Silent minutes within an hour after which a node is declared dead.
+    /// Number of minutes within the last hour that a node must be unreachable to be declared dead.
     RepairMinutes,
-    /// 1 if no node is declared dead.
+    /// Set to 1 to pause automatic repair, so that no node is declared dead.
     RepairPaused,
-    /// A position in [`LOG_LEVELS`].
+    /// The logging verbosity, as an index into [`LOG_LEVELS`].
     LogLevel,
-    /// Milliseconds by which a slow node must at least be slower than its partners; 0 if no node counts as slow.
+    /// Minimum number of milliseconds by which a node must be slower than the peers it shares shards with to be
+    /// considered slow. 0 disables slow node detection.
     SlowMs,
-    /// The [`zone_hash`] of the zone whose nodes should lead.
+    /// The zone in which leaders should be placed, as the [`zone_hash`] of its name.
     LeaderZone,
-    /// A position in [`LEADER_MODES`].
+    /// Whether leaders are spread across all nodes or gathered on a few, as an index into [`LEADER_MODES`].
     Leaders,
 }
 
 impl Setting {
-    /// All settings. `setting as usize` is the position of each.
+    /// All settings in declaration order, so that `setting as usize` is an index into this array.
     pub const ALL: [Self; 10] = [
         Self::Replication,
         Self::MoveBytesPerSecond,
@@ -69,7 +73,7 @@ impl Setting {
         Self::Leaders,
     ];
 
-    /// Its name, which is that of the node's own flag if it has one.
+    /// Returns the setting's name, which is also the name of the corresponding node flag if there is one.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -86,7 +90,7 @@ impl Setting {
         }
     }
 
-    /// The level that a cluster needs to store it.
+    /// Returns the feature level that a cluster needs in order to store this setting.
     #[must_use]
     pub const fn level(self) -> Level {
         match self {
@@ -96,7 +100,8 @@ impl Setting {
         }
     }
 
-    /// The valid value that is nearest to this one. Of two numbers of replicas it is the safer.
+    /// Returns the valid value for this setting that is closest to `value`. An even replica count is rounded up to the
+    /// safer odd count, with a maximum of 5.
     #[must_use]
     pub fn nearest(self, value: u64) -> u64 {
         match self {
@@ -126,7 +131,7 @@ pub(super) fn encode_value(value: Option<u64>, out: &mut Vec<u8>) {
     value.into_iter().for_each(|value| put_varint(out, value));
 }
 
-/// A value, or none, for each setting.
+/// The cluster-wide settings, with an optional value for each [`Setting`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
     version: u64,
@@ -134,45 +139,45 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// The number of changes so far.
+    /// Returns the version of the settings, which is the number of changes made so far.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The value of a setting.
+    /// Returns a setting's cluster-wide value, or `None` if it is not set.
     #[must_use]
     pub fn get(&self, setting: Setting) -> Option<u64> {
         self.values[setting as usize]
     }
 
-    /// Whether the leaders are gathered on few nodes.
+    /// Returns whether leaders should be concentrated on a few nodes instead of spread across all nodes.
     #[must_use]
     pub fn gathers_leaders(&self) -> bool {
         self.get(Setting::Leaders) == Some(1)
     }
 
-    /// The level that a build needs to read them.
+    /// Returns the feature level that a build needs in order to decode these settings.
     #[must_use]
     pub fn level(&self) -> Level {
         let set = Setting::ALL.into_iter().filter(|setting| self.get(*setting).is_some());
         set.map(Setting::level).fold(Level::CLUSTER_SETTINGS, Level::max)
     }
 
-    /// Sets or removes a value.
+    /// Sets a setting's value, or clears it if `value` is `None`. Increments the version if the value changed.
     pub fn set(&mut self, setting: Setting, value: Option<u64>) {
         let has_changed = std::mem::replace(&mut self.values[setting as usize], value) != value;
         self.version = self.version.saturating_add(has_changed.into());
     }
 
-    /// Their encoding.
+    /// Encodes the settings to bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_varint(&mut out, self.version);
 
-        // Unset settings at the end are left out, so that a build of level 3 can read the bytes until a later setting
-        // is used.
+        // Trailing unset settings are omitted, so that a level 3 build can decode the bytes as long as no later setting
+        // is in use.
         let up_to_last = self.values.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
         for value in &self.values[..up_to_last.max(SETTINGS_OF_LEVEL_3)] {
             encode_value(*value, &mut out);
@@ -180,10 +185,11 @@ impl ClusterSettings {
         out
     }
 
-    /// Reads what [`Self::encode`] wrote after at least one change. Nothing may follow it.
+    /// Decodes settings written by [`Self::encode`]. The settings must have been changed at least once, and must be the
+    /// last item in the input.
     ///
     /// # Errors
-    /// If the bytes are damaged, or a value is not valid.
+    /// Fails if the bytes are corrupt, or a value is invalid.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let mut settings = Self { version: reader.varint()?, ..Self::default() };
         for setting in Setting::ALL {
@@ -193,7 +199,7 @@ impl ClusterSettings {
             }
 
             let value = setting.decode_value(reader)?;
-            // `encode` never ends with an unset later setting, and each value has only one encoding.
+            // `encode` never ends with an unset optional setting. Reject that form, so that the encoding is canonical.
             if is_optional && value.is_none() && reader.remaining() == 0 {
                 return Err(CodecError("settings that end with a value"));
             }

@@ -1,39 +1,39 @@
-//! The byte codec of everything that is stored: little-endian numbers, and byte strings preceded by their length.
+//! The binary codec for all stored data: little-endian integers and length-prefixed byte strings.
 //!
-//! Encoding appends to a `Vec<u8>`. Decoding uses [`Reader`], which never panics, and never allocates more than the
-//! input holds, because it checks each length against the remaining bytes first. Formats that use this codec begin with
-//! a version byte.
+//! Encoding appends to a `Vec<u8>`. Decoding uses [`Reader`], which never panics. It also never allocates more than the
+//! input can hold, because it checks each length against the remaining bytes first. Formats built on this codec start
+//! with a version byte.
 
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 
-/// The error for bytes that can't be decoded. It names what was expected.
+/// The error returned when bytes can't be decoded. The string describes what the decoder expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("bytes do not decode: {0}")]
 pub struct CodecError(pub &'static str);
 
-/// Appends one byte.
+/// Appends a single byte.
 pub fn put_u8(out: &mut Vec<u8>, value: u8) {
     out.push(value);
 }
 
-/// Appends 4 bytes, little-endian.
+/// Appends a `u32` as 4 little-endian bytes.
 pub fn put_u32(out: &mut Vec<u8>, value: u32) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends 8 bytes, little-endian.
+/// Appends a `u64` as 8 little-endian bytes.
 pub fn put_u64(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends 16 bytes, little-endian.
+/// Appends a `u128` as 16 little-endian bytes.
 pub fn put_u128(out: &mut Vec<u8>, value: u128) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Appends a number in 1 to 10 bytes, 7 bits each, lowest first (LEB128).
+/// Appends an integer as a LEB128 varint: 1 to 10 bytes with 7 bits each, least significant first.
 pub fn put_varint(out: &mut impl Extend<u8>, mut value: u64) {
     while value >= 0x80 {
         out.extend([value as u8 | 0x80]);
@@ -42,55 +42,55 @@ pub fn put_varint(out: &mut impl Extend<u8>, mut value: u64) {
     out.extend([value as u8]);
 }
 
-/// Appends a varint count and the items.
+/// Appends a list as a varint count followed by the items, each encoded by `put`.
 pub(crate) fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
     put_varint(out, items.len() as u64);
     items.iter().for_each(|item| put(out, item));
 }
 
-/// Appends a varint length and the bytes.
+/// Appends a byte string, prefixed with its length as a varint.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// The bytes as text: two lower-case hexadecimal digits for each.
+/// Formats bytes as a lowercase hexadecimal string, with two digits per byte.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Reads what the `put_*` functions wrote. Byte strings are slices of the input, not copies.
+/// Decodes values written by the `put_*` functions. Byte strings are returned as zero-copy slices of the input.
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
-    /// Number of bytes that have been read.
+    /// Number of input bytes consumed so far.
     read: usize,
 }
 
 impl Reader {
-    /// A reader at the start of these bytes.
+    /// Creates a reader positioned at the start of `bytes`.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Self { bytes, read: 0 }
     }
 
-    /// A reader at this position, or at the end if there are fewer bytes.
+    /// Creates a reader at offset `position` in `bytes`, or at the end if the offset is out of bounds.
     #[must_use]
     pub fn at(bytes: Bytes, position: usize) -> Self {
         Self { read: position.min(bytes.len()), bytes }
     }
 
-    /// Number of bytes not yet read.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.bytes.len() - self.read
     }
 
-    /// Takes exactly `count` bytes.
+    /// Reads exactly `count` bytes.
     ///
     /// # Errors
-    /// If fewer are left.
+    /// Fails if fewer than `count` bytes remain.
     #[inline]
     pub fn take(&mut self, count: usize) -> Result<Bytes, CodecError> {
         if count > self.remaining() {
@@ -101,7 +101,7 @@ impl Reader {
         Ok(self.bytes.slice(from..self.read))
     }
 
-    /// Takes all remaining bytes, without another reference to the input.
+    /// Consumes the reader and returns the unread bytes, without incrementing the input buffer's reference count.
     #[must_use]
     pub fn rest(mut self) -> Bytes {
         self.bytes.advance(self.read);
@@ -114,18 +114,18 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// Reads one byte.
+    /// Reads a single byte.
     ///
     /// # Errors
-    /// If none is left.
+    /// Fails if the input is exhausted.
     pub fn u8(&mut self) -> Result<u8, CodecError> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Reads a byte that must be 0 or 1.
+    /// Reads a boolean, encoded as a byte that is 0 or 1.
     ///
     /// # Errors
-    /// If none is left, or it has another value.
+    /// Fails if the input is exhausted, or the byte has any other value.
     pub fn bool(&mut self) -> Result<bool, CodecError> {
         match self.u8()? {
             0 => Ok(false),
@@ -134,34 +134,34 @@ impl Reader {
         }
     }
 
-    /// Reads 4 bytes, little-endian.
+    /// Reads a little-endian `u32`.
     ///
     /// # Errors
-    /// If fewer are left.
+    /// Fails if fewer than 4 bytes remain.
     pub fn u32(&mut self) -> Result<u32, CodecError> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
-    /// Reads 8 bytes, little-endian.
+    /// Reads a little-endian `u64`.
     ///
     /// # Errors
-    /// If fewer are left.
+    /// Fails if fewer than 8 bytes remain.
     pub fn u64(&mut self) -> Result<u64, CodecError> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// Reads 16 bytes, little-endian.
+    /// Reads a little-endian `u128`.
     ///
     /// # Errors
-    /// If fewer are left.
+    /// Fails if fewer than 16 bytes remain.
     pub fn u128(&mut self) -> Result<u128, CodecError> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
-    /// Reads a varint. Only the shortest form is accepted, so that every value has a single encoding.
+    /// Reads a LEB128 varint. Only the shortest form is accepted, so that every value has a single encoding.
     ///
     /// # Errors
-    /// If it is cut short, over 64 bits, or not the shortest form.
+    /// Fails if the varint is truncated, exceeds 64 bits, or is not in its shortest form.
     pub fn varint(&mut self) -> Result<u64, CodecError> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -181,10 +181,10 @@ impl Reader {
         Err(CodecError("a varint of at most 10 bytes"))
     }
 
-    /// Passes a varint length and that many bytes. Returns the position of those in the input.
+    /// Skips a length-prefixed byte string, and returns the range that its contents occupy in the input.
     ///
     /// # Errors
-    /// If the length is damaged, or greater than the number of remaining bytes.
+    /// Fails if the length is malformed, or exceeds the number of remaining bytes.
     pub fn skip_bytes(&mut self) -> Result<Range<usize>, CodecError> {
         let count = usize::try_from(self.varint()?).ok().filter(|count| *count <= self.remaining());
         let from = self.read;
@@ -192,21 +192,21 @@ impl Reader {
         Ok(from..self.read)
     }
 
-    /// Reads a varint length and that many bytes.
+    /// Reads a byte string that is prefixed with its length as a varint.
     ///
     /// # Errors
-    /// If the length is damaged, or greater than the number of remaining bytes.
+    /// Fails if the length is malformed, or exceeds the number of remaining bytes.
     pub fn bytes(&mut self) -> Result<Bytes, CodecError> {
         let count = self.varint()?;
         let count = usize::try_from(count).map_err(|_| CodecError("a length that fits"))?;
         self.take(count)
     }
 
-    /// Reads a varint count of items that take at least `item_bytes_min` bytes each. The result is safe to allocate
-    /// for.
+    /// Reads a varint count of items that each take at least `item_bytes_min` bytes. The count is checked against the
+    /// remaining input, so it is safe to use as an allocation size.
     ///
     /// # Errors
-    /// If it is damaged, or the remaining bytes can't hold that many items.
+    /// Fails if the count is malformed, or the remaining bytes can't hold that many items.
     pub fn count(&mut self, item_bytes_min: usize) -> Result<usize, CodecError> {
         let count = self.varint()?;
         let most = self.remaining() / item_bytes_min.max(1);
@@ -216,7 +216,8 @@ impl Reader {
         }
     }
 
-    /// Reads what [`put_list`] wrote, with at most so many items.
+    /// Reads a list written by [`put_list`], decoding each item with `item`. Fails if the list has more than
+    /// `count_max` items.
     pub(crate) fn list<T>(
         &mut self,
         count_max: usize,
@@ -226,7 +227,8 @@ impl Reader {
         self.items(count, count_max, item)
     }
 
-    /// The same behind the count.
+    /// Reads the items of a list whose `count` was already read, decoding each with `item`. Fails if `count` exceeds
+    /// `count_max`.
     pub(crate) fn items<T>(
         &mut self,
         count: u64,
@@ -237,7 +239,7 @@ impl Reader {
             return Err(CodecError("a list within bounds"));
         }
 
-        // The count comes from the input, so the allocation is also bounded by the bytes that are left.
+        // The count comes from the input, so also bound the allocation by the number of remaining bytes.
         let mut items = Vec::with_capacity((count as usize).min(self.remaining() / 2));
         for _ in 0..count {
             items.push(item(self)?);
@@ -245,10 +247,10 @@ impl Reader {
         Ok(items)
     }
 
-    /// Checks that all bytes have been read.
+    /// Checks that the whole input was consumed.
     ///
     /// # Errors
-    /// If bytes are left over.
+    /// Fails if there are trailing bytes.
     pub fn finish(self) -> Result<(), CodecError> {
         if self.remaining() == 0 { Ok(()) } else { Err(CodecError("the end")) }
     }

@@ -1,28 +1,27 @@
-//! Identities of nodes, and the handshake that decides whether two nodes may communicate.
+//! Node identities, and the handshake that decides whether two nodes may communicate.
 //!
-//! Shards only get messages from nodes whose handshake was accepted.
+//! Shards only receive messages from nodes whose handshake was accepted.
 //!
-//! If two processes run on copies of one directory, the second is refused while the first answers. The second process
-//! exits after ten seconds.
+//! If two processes run on copies of the same data directory, peers reject the second process as long as the first
+//! responds. The second process exits after ten seconds.
 //!
-//! Invariant: a known node with another incarnation is refused. Its disk was wiped, so it has forgotten its votes, and
-//! the entries that it has acknowledged. Under its old identity it could help to lose them.
+//! Invariant: a known node that returns with a different incarnation is rejected. Its disk was wiped, so it lost its
+//! votes and the entries it acknowledged. Letting it take part under its old identity could lose those entries.
 //!
-//! Invariant: the newest map that a node knows says who is a member. A node that was removed from the cluster is
-//! refused for good by all that have heard of it.
+//! Invariant: a node determines membership from the newest shard map it has. A node that was removed from the cluster
+//! is permanently rejected by every node whose map records the removal.
 //!
-//! Invariant: a refusal stops a founded node only if it comes from a member of its own cluster, or if a majority of the
-//! configured members belongs to another cluster. An unfounded node accepts founding messages from any node, and never
-//! refuses another permanently. So a founded node does not stop because a process with other members was started at the
-//! address of one of its peers. If two unfounded nodes were started with different settings, the protocol of
-//! [`crate::membership::bootstrap`] decides which of them stops.
+//! Invariant: a bootstrapped node only shuts down on a rejection from a member of its own cluster, or if a majority of
+//! the configured members belong to another cluster. A node that is not bootstrapped yet accepts bootstrap messages
+//! from any node, and never rejects a node permanently. So starting a process with a different member list at a peer's
+//! address does not shut down a bootstrapped node. If two nodes that are not bootstrapped were started with different
+//! settings, the protocol in [`crate::membership::bootstrap`] decides which of them shuts down.
 //!
-//! Invariant: a node that joined stops for a refusal only if the map of the node that refuses it is at least as new as
-//! the one that admitted it ([`RefusalKind::of_a_newcomer`]). A node with an older map has not heard of the newcomer
-//! yet.
+//! Invariant: a node that joined after bootstrap only shuts down on a rejection if the rejecting node's map is at least
+//! as new as the map that admitted it ([`RefusalKind::of_a_newcomer`]). An older map doesn't contain the new node yet.
 //!
-//! Invariant: after a recovery from the loss of a majority the nodes that take part in it refuse all others for good
-//! ([`ClusterIncarnation`]).
+//! Invariant: after a recovery from quorum loss, the nodes that took part in the recovery permanently reject all other
+//! nodes ([`ClusterIncarnation`]).
 
 mod incarnation;
 mod map_file;
@@ -49,74 +48,76 @@ pub use self::{
 };
 pub use super::bootstrap::lost_directory_advice;
 pub use crate::membership::identity::incarnation::ClusterIncarnation;
-/// Its name in release 0.1.1.
+/// The name of `ClusterIncarnation` in release 0.1.1, kept for compatibility.
 #[doc(hidden)]
 pub use crate::membership::identity::incarnation::ClusterIncarnation as Life;
 
-/// The identity of a founded node.
+/// The identity of a node that belongs to a bootstrapped cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Its cluster.
+    /// The id of the cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// The node.
+    /// The node's id within its cluster.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The random id of the node's data directory.
     pub incarnation: Incarnation,
-    /// The incarnation of the cluster.
+    /// The cluster's incarnation, which changes with each recovery from quorum loss.
     pub cluster_incarnation: ClusterIncarnation,
 }
 
-/// The greeting with which a node identifies itself to another.
+/// The handshake message with which a node identifies itself to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The version of its protocol.
+    /// The version of the peer protocol that the sender speaks.
     pub protocol: u32,
-    /// Its cluster; `None` if it is unfounded.
+    /// The sender's cluster id, or `None` if the sender is not bootstrapped yet.
     pub cluster: Option<ClusterId>,
-    /// The node.
+    /// The sender's node id.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The random id of the sender's data directory.
     pub incarnation: Incarnation,
-    /// The incarnation of its cluster.
+    /// The incarnation of the sender's cluster, which changes with each recovery from quorum loss.
     pub cluster_incarnation: ClusterIncarnation,
 }
 
-/// The state of a node that is greeted by another.
+/// The state of the local node, against which an incoming handshake is checked.
 #[derive(Clone, Copy, Debug)]
 pub enum LocalNodeState<'a> {
-    /// It has no founding record yet.
+    /// The local node has no bootstrap record yet.
     Unbootstrapped(NodeId),
-    /// It is founded, and knows no other members than those of the founding.
+    /// The local node is bootstrapped, but only knows about the cluster's initial members.
     Bootstrapped {
-        /// Its identity.
+        /// The local node's identity.
         own: Identity,
-        /// The record.
+        /// The cluster's bootstrap record, which lists the initial members.
         record: &'a BootstrapRecord,
     },
-    /// It is founded, and has a map that says who is a member now.
+    /// The local node is bootstrapped, and has a shard map that lists the current members.
     WithMap {
-        /// Its identity.
+        /// The local node's identity.
         own: Identity,
-        /// The record.
+        /// The cluster's bootstrap record, which lists the initial members.
         record: &'a BootstrapRecord,
-        /// The newest map that it knows.
+        /// The newest shard map that the local node has.
         map: &'a ShardMap,
     },
 }
 
-/// The messages that a node accepts on an incoming connection.
+/// Which messages a node accepts on an incoming peer connection after the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// All messages: both nodes belong to the same founded cluster.
+    /// All messages are accepted, since both nodes belong to the same bootstrapped cluster.
     Member,
-    /// Founding messages only. When the node is founded, it closes the connection, and judges the next greeting again.
+    /// Only bootstrap messages are accepted. Once the local node is bootstrapped, it closes the connection, so that the
+    /// peer has to pass a new handshake.
     BootstrapOnly,
 }
 
-/// Judges the greeting of another node, which expected to reach node `meant`.
+/// Checks a peer's handshake, and returns which messages to accept from it. `meant` is the node that the peer intended
+/// to connect to.
 ///
 /// # Errors
-/// The reason, if the connection is refused.
+/// Returns the reason if the connection is rejected.
 pub fn check_handshake(local_state: LocalNodeState<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
     let (node, bootstrapped) = match local_state {
         LocalNodeState::Unbootstrapped(node) => (node, None),
@@ -136,8 +137,8 @@ pub fn check_handshake(local_state: LocalNodeState<'_>, meant: NodeId, hello: &H
     };
     match check_identity(record, map, &own, hello) {
         Ok(()) => Ok(Admission::Member),
-        // A member is told by a founding message what to do. A node that is no member gets no connection on which it
-        // could be told.
+        // An initial member is admitted so that a bootstrap message can tell it what to do. A non-member gets no
+        // connection for such a message, so the rejection has to explain it.
         Err(Refusal::Unfounded) => match record.member(hello.node) {
             Some(_) if was_removed(map, hello.node) => Err(Refusal::Removed { node: hello.node }),
             Some(_) => Ok(Admission::BootstrapOnly),
@@ -151,12 +152,12 @@ pub fn check_handshake(local_state: LocalNodeState<'_>, meant: NodeId, hello: &H
     }
 }
 
-/// Judges, at a founded node, the identity of another node, by the newest map that the node knows; `None` stands for
-/// that of the founding.
+/// Checks a peer's identity on a bootstrapped node. Membership is taken from `map`, the newest shard map that the local
+/// node has, or from the bootstrap record if `map` is `None`.
 ///
 /// # Errors
-/// The reason, if the other node is refused. After [`Refusal::Unfounded`] the two may still exchange founding messages,
-/// which say more.
+/// Returns the reason if the peer is rejected. After [`Refusal::Unfounded`] the two nodes may still exchange bootstrap
+/// messages, which carry more detail.
 pub fn check_identity(
     record: &BootstrapRecord,
     map: Option<&ShardMap>,
@@ -172,8 +173,8 @@ pub fn check_identity(
         return Err(Refusal::OtherCluster { ours: own.cluster, theirs });
     }
 
-    // This comes before the checks of membership. A node that a recovery has left behind has an outdated map, and must
-    // not ban members by it.
+    // This must come before the membership checks. A node that was left out of a recovery has a stale map, and must not
+    // use it to ban members.
     if hello.cluster_incarnation.number < own.cluster_incarnation.number {
         return Err(Refusal::LeftBehind { node: hello.node });
     }
@@ -194,17 +195,21 @@ pub fn check_identity(
     };
     match known {
         None => Err(Refusal::NotAMember { node: hello.node, cluster: own.cluster }),
-        // A wiped node has forgotten its votes and acknowledgements, so it must not count under its old id.
+        // A wiped node lost its votes and acknowledged entries, so it must not take part under its old id.
         Some(incarnation) if incarnation != hello.incarnation => Err(Refusal::Wiped { node: hello.node }),
         Some(_) => Ok(()),
     }
 }
 
-/// Judges, before [`check_handshake`], an unfounded node whose id is its place in a list. After replacements the places say nothing
-/// about the members' ids, so it learns that it must join from whichever member it reaches.
+/// Checks the handshake of a peer that is not bootstrapped and derived its id from its position in a peer list. Call
+/// this before [`check_handshake`].
+///
+/// Once nodes have been replaced, list positions no longer match member ids. This check lets whichever member the peer
+/// reaches inform it that it has to join instead.
 ///
 /// # Errors
-/// Unless it is a founder that still waits for the record.
+/// Fails if the local node is bootstrapped and the peer is not, unless the peer is an initial member that is still
+/// waiting for the bootstrap record.
 pub fn check_listed(local_state: LocalNodeState<'_>, hello: &Hello) -> Result<(), Refusal> {
     let (LocalNodeState::Bootstrapped { record, .. } | LocalNodeState::WithMap { record, .. }) = local_state else {
         return Ok(());
@@ -213,10 +218,11 @@ pub fn check_listed(local_state: LocalNodeState<'_>, hello: &Hello) -> Result<()
     if is_named || hello.cluster.is_some() { Ok(()) } else { Err(Refusal::Wiped { node: hello.node }) }
 }
 
-/// Judges the level of a node's build, after everything else about its greeting was accepted.
+/// Checks that a peer's build supports the cluster's feature level. Call this after the rest of the handshake was
+/// accepted.
 ///
 /// # Errors
-/// If the cluster needs a higher one.
+/// Fails if the cluster requires a higher level than the peer's build supports.
 pub fn check_level(node: NodeId, theirs: Level, needed: Level) -> Result<(), Refusal> {
     if theirs < needed { Err(Refusal::OlderBuild { node, theirs, needed }) } else { Ok(()) }
 }
@@ -395,7 +401,8 @@ mod tests {
         assert_eq!(check_handshake(bootstrapped, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
 
         for hello in [member, unbootstrapped, wiped, Hello { node: NodeId(77), ..member }] {
-            // The unfounded node's own settings may be wrong, so it refuses no node for not being among them.
+            // A node that is not bootstrapped may itself be misconfigured, so it doesn't reject a peer for being absent
+            // from its member list.
             assert_eq!(check_handshake(waiting, NodeId(1), &hello), Ok(Admission::BootstrapOnly));
         }
 

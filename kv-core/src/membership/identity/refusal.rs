@@ -1,4 +1,4 @@
-//! The reasons for which a node refuses another, in words that say what to do.
+//! The reasons for rejecting a peer's handshake, with messages that tell the operator what to do.
 
 use super::ClusterIncarnation;
 use crate::membership::bootstrap::lost_directory_advice;
@@ -7,79 +7,80 @@ use crate::model::{
     types::{ClusterId, MapVersion, NodeId},
 };
 
-/// The version of the protocol between nodes. Nodes with different versions do not communicate.
+/// The version of the node-to-node protocol. Nodes with different versions do not communicate.
 pub const PEER_PROTOCOL: u32 = 1;
 
-/// Advice for a node that is no member any more.
+/// Advice on reusing the machine of a node that is no longer a member, appended to rejection messages.
 const REUSE_ADVICE: &str = "To use its machine again, start it on an empty data directory: with --peers as before, or else with \
                      --join and the address for peers of any member, in place of --node and --cluster";
 
-/// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
+/// The reason why a node rejects a peer's handshake. The message is written for operators, and is shown on the rejected
+/// node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The greeting node speaks another version of the protocol.
+    /// The connecting node speaks a different version of the peer protocol.
     #[error(
         "you speak version {theirs} of the protocol between nodes and this node speaks {PEER_PROTOCOL}; run versions \
          of kv-server that go together"
     )]
     Protocol {
-        /// Its version.
+        /// The connecting node's protocol version.
         theirs: u32,
     },
-    /// The greeting node expected another node at this address.
+    /// The connecting node expected to find a different node at this address.
     #[error("this is node {node}, not node {meant}; check the addresses of the members")]
     OtherNode {
-        /// The node that refuses.
+        /// The id of the node that rejects the handshake.
         node: NodeId,
-        /// The node that was expected.
+        /// The id of the node that the connecting node expected to reach.
         meant: NodeId,
     },
-    /// The greeting node belongs to another cluster.
+    /// The connecting node belongs to a different cluster.
     #[error("you belong to cluster {theirs} and this node to {ours}; correct the addresses of the members")]
     OtherCluster {
-        /// The cluster of the node that refuses.
+        /// The cluster id of the node that rejects the handshake.
         ours: ClusterId,
-        /// The cluster of the greeting node.
+        /// The cluster id of the connecting node.
         theirs: ClusterId,
     },
-    /// The greeting node has no founding record yet. Only founding messages are accepted from it.
+    /// The connecting node has no bootstrap record yet. Only bootstrap messages are accepted from it.
     #[error("you have not been founded yet; wait for the founding record")]
     Unfounded,
-    /// The cluster was recovered from the loss of a majority, without the greeting node.
+    /// The cluster was recovered from quorum loss, and the connecting node was not part of the recovery.
     #[error(
         "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
          what only this data directory has. {REUSE_ADVICE}"
     )]
     LeftBehind {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
     },
-    /// The greeting node belongs to a later recovery of the cluster, or to another one.
+    /// The connecting node belongs to a later or a competing recovery of the same cluster.
     #[error(
         "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery \
          running"
     )]
     OtherLife {
-        /// The cluster incarnation of the node that refuses.
+        /// The cluster incarnation of the node that rejects the handshake.
         ours: ClusterIncarnation,
-        /// The cluster incarnation of the greeting node.
+        /// The cluster incarnation of the connecting node.
         theirs: ClusterIncarnation,
     },
-    /// The cluster has no member with the id of the greeting node.
+    /// The cluster has no member with the connecting node's id.
     #[error("cluster {cluster} has no node {node}; correct the node's id, or the addresses of the members")]
     NotAMember {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
-        /// The cluster.
+        /// The id of the cluster that has no such member.
         cluster: ClusterId,
     },
-    /// The greeting node was removed from the cluster.
+    /// The connecting node was removed from the cluster.
     #[error("node {node} was removed from the cluster, and never comes back under its id. {REUSE_ADVICE}")]
     Removed {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
     },
-    /// The greeting node has no founding record, and the cluster was founded without it.
+    /// The connecting node has no bootstrap record, and is not one of the cluster's initial members.
     #[error(
         "cluster {cluster} was founded with {} members ({}), and node {node} can't join it under an id of its own \
          choice. To add a node, start it with an empty data directory and with --join HOST:PORT, which is the address \
@@ -88,82 +89,84 @@ pub enum Refusal {
         .members.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
     )]
     CannotJoin {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
-        /// The cluster.
+        /// The id of the cluster that was bootstrapped without the connecting node.
         cluster: ClusterId,
-        /// The members with which the cluster was founded.
+        /// The initial members with which the cluster was bootstrapped.
         members: Vec<NodeId>,
     },
-    /// The greeting node has the same id as the node that refuses.
+    /// The connecting node has the same id as the node it connected to.
     #[error("this is node {node} too; give each node its own id, and check the addresses of the members")]
     SameNode {
-        /// The id.
+        /// The node id that both nodes use.
         node: NodeId,
     },
-    /// The cluster knows the greeting node with another incarnation.
+    /// The connecting node's incarnation differs from the one the cluster has on record, so its disk was wiped or
+    /// replaced.
     #[error(
         "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that very \
          directory back, after moving this one away. {}",
         lost_directory_advice(*.node)
     )]
     Wiped {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
     },
-    /// The data directory of the greeting node is an older copy: the last known start of the node is not among the
-    /// earlier starts of this one.
+    /// The connecting node runs on a stale copy of its data directory: the directory's start history doesn't include
+    /// the node's last known start.
     #[error(
         "this data directory of node {node} is an older copy: another one was used since, and this one has forgotten \
          what the node acknowledged with that. Put that very directory back, after moving this one away. {}",
         lost_directory_advice(*.node)
     )]
     OlderCopy {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
     },
-    /// An earlier start of the greeting node's data directory still answers.
+    /// A process that was started earlier on the connecting node's data directory, or on a copy of it, is still
+    /// responding.
     #[error(
         "another process runs as node {node} with this data directory or a copy of it; leave only that one running"
     )]
     StillRuns {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
     },
-    /// The cluster has a higher level than the greeting node's build.
+    /// The connecting node's build is too old for the cluster's feature level.
     #[error(
         "node {node} runs an older version of kv-server than the cluster needs (level {theirs}, and the cluster has \
          level {needed}): upgrade node {node}"
     )]
     OlderBuild {
-        /// The greeting node.
+        /// The id of the connecting node.
         node: NodeId,
-        /// The level of its build.
+        /// The feature level that the connecting node's build supports.
         theirs: Level,
-        /// The level of the cluster.
+        /// The feature level that the cluster requires.
         needed: Level,
     },
 }
 
-/// The reason of a refusal, by its meaning for the refused node.
+/// The category of a handshake rejection, which determines how the rejected node reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// The cluster does not know the node, or knows it with another disk. Only members of the node's own cluster send
-    /// this.
+    /// The cluster doesn't have the rejected node as a member, or has it on record with a different disk. Only members
+    /// of the rejected node's own cluster send this.
     Banned,
-    /// A later copy of the node's data directory has been used in the cluster. Only members of the node's own cluster
-    /// send this.
+    /// A newer copy of the rejected node's data directory has been used in the cluster. Only members of the rejected
+    /// node's own cluster send this.
     OlderCopy,
-    /// The refusing node belongs to another cluster.
+    /// The rejecting node belongs to a different cluster.
     OtherCluster,
-    /// The refusing node still gets answers from another process with this node's data directory.
+    /// The rejecting node still gets responses from another process that uses the rejected node's data directory.
     StillRuns,
-    /// Any other reason. It may be resolved while both nodes run.
+    /// A transient rejection, for any other reason. It may clear up while both nodes keep running.
     Passing,
 }
 
 impl Refusal {
-    /// The kind of the refusal.
+    /// Returns the category of this rejection, which determines how the rejected node reacts.
     #[must_use]
     pub fn kind(&self) -> RefusalKind {
         match self {
@@ -186,8 +189,11 @@ impl Refusal {
 }
 
 impl RefusalKind {
-    /// The meaning of the refusal for a node that joined, by the map version of the node that refuses it. `admitted` is
-    /// the version of the map that admitted the newcomer. A node with an older map does not know it yet.
+    /// Adjusts the rejection kind for a node that joined after bootstrap: a ban is treated as transient if the
+    /// rejecting node's shard map predates the join.
+    ///
+    /// `admitted` is the version of the map that admitted the new node, and `theirs` is the rejecting node's map
+    /// version.
     #[must_use]
     pub fn of_a_newcomer(self, admitted: MapVersion, theirs: MapVersion) -> Self {
         if self == Self::Banned && theirs < admitted { Self::Passing } else { self }

@@ -1,40 +1,43 @@
-//! The refusals that a node has received, and when they end it.
+//! Tracks the handshake rejections that a node receives, and decides when the node must shut down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::RefusalKind;
 use crate::model::types::{NodeId, Time};
 
-/// Time in microseconds for which a node must be refused as [`RefusalKind::StillRuns`] before its directory counts as a
-/// copy. A process that was killed stops answering after three seconds at most, even if its machine is gone.
+/// How long a node must keep being rejected with [`RefusalKind::StillRuns`] before its data directory is considered a
+/// copy, in microseconds. A killed process stops counting as responsive within three seconds, even if its machine is
+/// gone.
 pub const STILL_RUNS_MICROS: u64 = 10_000_000;
-/// Refusals that are further apart than this do not add up. The refusing node may have been paused in between, and may
-/// not have noticed yet that the other process is gone.
+/// Maximum gap between two `StillRuns` rejections that count as one unbroken series, in microseconds. After a longer
+/// gap, the rejecting node may have been paused, and may not have detected yet that the other process is gone.
 const REFUSAL_GAP_MICROS_MAX: u64 = 3_000_000;
 
-/// The decision that a node must stop because others refuse it.
+/// The decision that a node must shut down because its peers reject it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expulsion {
-    /// The message for people.
+    /// A human-readable explanation of why the node must shut down.
     pub message: String,
-    /// Whether the data directory is a copy, and must be marked as one.
+    /// Whether the node's data directory is a copy, and must be marked as such.
     pub is_copy: bool,
 }
 
-/// The refusals that a node has received. They decide whether it must stop. A single peer of another cluster may itself
-/// be at the wrong address, but a majority of the members is right.
+/// Tracks the handshake rejections that a node has received, and decides whether the node must shut down.
+///
+/// A single peer that belongs to another cluster may itself be at the wrong address, so that kind of rejection is only
+/// trusted from a majority of the members.
 #[derive(Clone, Debug, Default)]
 pub struct RefusalTracker {
-    /// Members that belong to another cluster. At most one entry for a member.
+    /// The configured members that reported belonging to another cluster. Each member counts once.
     other_cluster: BTreeSet<NodeId>,
-    /// Members that still get answers from another process in this node's place, with the time of their first refusal
-    /// and of the last.
+    /// The members that still get responses from another process running as this node, with the times of each member's
+    /// first and latest rejection.
     still_runs: BTreeMap<NodeId, (Time, Time)>,
 }
 
 impl RefusalTracker {
-    /// Records that a peer has refused a greeting with these words. Returns whether the node must stop. `members` is
-    /// the number of configured members.
+    /// Records that peer `by` rejected this node's handshake with the message `words`. Returns an `Expulsion` if the
+    /// node must shut down. `members` is the number of configured members.
     pub fn record_refusal(
         &mut self,
         now: Time,
@@ -59,7 +62,7 @@ impl RefusalTracker {
                 })
             }
 
-            // The other process may be about to end, so only an unbroken series of refusals stops this node.
+            // The other process may be about to exit, so only an unbroken series of rejections shuts down this node.
             RefusalKind::StillRuns => {
                 let (since, last) = self.still_runs.entry(by).or_insert((now, now));
                 if now.0.saturating_sub(last.0) > REFUSAL_GAP_MICROS_MAX {
@@ -72,7 +75,7 @@ impl RefusalTracker {
         }
     }
 
-    /// Records that a peer has accepted a greeting.
+    /// Records that peer `by` accepted this node's handshake, which clears that peer's earlier rejections.
     pub fn record_acceptance(&mut self, by: NodeId) {
         self.other_cluster.remove(&by);
         self.still_runs.remove(&by);

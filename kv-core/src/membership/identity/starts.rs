@@ -1,60 +1,70 @@
-//! Counts the starts of a data directory, so that peers notice an older copy of it.
+//! Counts how often a data directory was started, so that peers can detect a stale copy of it.
 //!
-//! Invariant: each peer that has seen a later start of a directory refuses an older copy of it. Such a copy has
-//! forgotten votes and acknowledgements, and nothing in it shows that. The peers find out by comparing starts. Each
-//! start gets a number, one above the last, and a random number, its *run*. Both are synced before the first greeting,
-//! which contains them and the earlier starts. Each node stores the last known start of every peer, synced. It accepts
-//! another start only if that is a later one of the same directory: its number must be higher, and the known start must
-//! be among its earlier ones. The number alone is not enough, because it also grows if a supervisor restarts a copy
-//! again and again. A running node increases its number regularly, so that a copy of its directory soon has an old one.
+//! Invariant: every peer that has seen a later start of a directory rejects an older copy of it. An older copy has lost
+//! votes and acknowledged entries, and nothing in the copy itself reveals that. Peers detect it by comparing starts.
 //!
-//! Invariant: if two processes use the same directory, a peer accepts only one of them. It refuses the later start as
-//! long as the main connection to the earlier one is up. After
-//! [`STILL_RUNS_MICROS`](super::STILL_RUNS_MICROS) of such refusals the later process marks its directory as a copy and
-//! ends.
+//! Each start gets a sequence number, one above the previous one, and a random id called its *run*. Both are synced to
+//! disk before the first handshake, which carries them along with the earlier starts. Each node durably stores the last
+//! known start of every peer. It only accepts a different start if that is a later start of the same directory: the
+//! number must be higher, and the known start must be among the earlier starts. The number alone is not enough, because
+//! it also grows when a supervisor keeps restarting a copy. A running node increments its number periodically, so that
+//! a copy of its directory soon falls behind.
 //!
-//! *Limits.* A copy that was made after the last increase can't be told apart here; only a leader's heartbeat may
-//! [expose it](crate::io::Notice::RolledBack). A start that was only seen by peers that
-//! are down now is not known to the others. A node without peers has no one to ask. If a directory was started more
-//! than [`EARLIER_STARTS_MAX`] times since a peer last saw it, only the number is compared.
-//! A build that does not count starts sends the default
-//! [`Start`], and is always accepted. If an older copy is accepted in one of these cases, the node can give a vote
-//! twice, and an acknowledged write can be lost when another node fails or is cut off.
+//! Invariant: if two processes use the same directory, a peer accepts only one of them. It rejects the later start as
+//! long as its main connection to the earlier process is up. After being rejected for
+//! [`STILL_RUNS_MICROS`](super::STILL_RUNS_MICROS), the later process marks its directory as a copy and exits.
+//!
+//! # Limitations
+//!
+//! - A copy made after the last increment can't be detected here. Only a leader's heartbeat may [expose
+//!   it](crate::io::Notice::RolledBack).
+//! - If a start was only seen by peers that are now down, the remaining peers don't know about it.
+//! - A node without peers has nobody to check against.
+//! - If a directory was started more than [`EARLIER_STARTS_MAX`] times since a peer last saw it, only the number is
+//!   compared.
+//! - A build that doesn't count starts sends the default [`Start`], and is always accepted.
+//!
+//! If a stale copy is accepted in one of these cases, the node can vote twice, and an acknowledged write can be lost
+//! when another node fails or is partitioned.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterIncarnation, Refusal};
 use crate::model::{level::Level, types::NodeId};
 
-/// Number of earlier starts that a directory remembers. The oldest ones are forgotten.
+/// Maximum number of earlier starts that a data directory keeps in its history. The oldest are dropped first.
 pub const EARLIER_STARTS_MAX: usize = 64;
-/// Number of peers whose last known start a directory remembers. Of more, that with the lowest id is forgotten.
+/// Maximum number of peers whose last known start a data directory stores. Beyond that, the peer with the lowest id is
+/// evicted.
 pub const PEERS_MAX: usize = Level::NEWEST.members_max();
-/// Released builds refuse a file with more peers.
+/// Maximum number of peers in a `starts` file that earlier releases can read. They reject a file with more.
 pub(super) const RELEASED_PEERS_MAX: usize = 100;
-/// Time in microseconds after which a running node increases its number.
+/// Interval at which a running node increments its start number, in microseconds.
 pub const INCREMENT_INTERVAL_MICROS: u64 = 60_000_000;
 
-/// One start of a data directory.
+/// Identifies one start of a node on a data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start {
-    /// Its number, including the increases since the start; 0 if the disk had no room to count, or the build does not
-    /// count. A forged number saturates instead of wrapping to 0, so peers refuse the start after it.
+    /// The start's sequence number, including the periodic increments since the start. It is 0 if the disk was too full
+    /// to store the count, or if the build doesn't count starts.
+    ///
+    /// A forged number saturates instead of wrapping to 0, so peers reject the next start.
     pub number: u64,
-    /// Its random number; 0 if its build does not count.
+    /// A random id chosen at startup, or 0 if the build doesn't count starts.
     pub run: u64,
 }
 
-/// A start, as a node sends it in its greeting.
+/// A data directory's current start and start history, as a node sends them in its handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// The start.
+    /// The current start of the data directory.
     pub start: Start,
-    /// The starts before it, each with its last number, the newest last: at most [`EARLIER_STARTS_MAX`].
+    /// The directory's earlier starts, oldest first, each with the last number it reached. Holds at most
+    /// [`EARLIER_STARTS_MAX`] starts.
     pub earlier: Vec<Start>,
 }
 
-/// The starts that a data directory remembers: its own, and the last known one of each peer.
+/// The start history stored in a data directory: the directory's own starts, and the last known start of each peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Starts {
     pub(super) own: Introduction,
@@ -65,14 +75,14 @@ pub struct Starts {
 }
 
 impl Starts {
-    /// The starts of a directory on a full disk, where they can't be stored yet. Until then the node sends the number
-    /// 0.
+    /// Creates the start history for a directory whose disk is too full to store one. Until it can be stored, the node
+    /// sends start number 0.
     #[must_use]
     pub fn uncounted(run: u64) -> Self {
         Self { own: Introduction { start: Start { number: 0, run }, earlier: Vec::new() }, ..Self::default() }
     }
 
-    /// Counts a new start. It must be stored before it is sent to any peer.
+    /// Records a new start with the random id `run`. The start must be persisted before it is sent to any peer.
     pub fn begin(&mut self, run: u64) {
         let before = self.own.start;
         if before.number > 0 {
@@ -84,77 +94,81 @@ impl Starts {
         assert!(self.own.earlier.len() <= EARLIER_STARTS_MAX, "a file with more starts would not decode");
     }
 
-    /// Increases the number, after the node has run for [`INCREMENT_INTERVAL_MICROS`]. It must be stored before it is sent to any
-    /// peer.
+    /// Increments the start number. A running node calls this every [`INCREMENT_INTERVAL_MICROS`]. The new number must
+    /// be persisted before it is sent to any peer.
     pub fn count_up(&mut self) {
         self.own.start.number = self.own.start.number.saturating_add(1);
     }
 
-    /// The start of this node, for its greeting.
+    /// Returns this node's current start and start history, to be sent in its handshake.
     #[must_use]
     pub fn own(&self) -> &Introduction {
         &self.own
     }
 
-    /// The peer that refused this directory as a copy. Such a directory must not be used again.
+    /// Returns the peer that rejected this data directory as a copy, if any. A rejected directory must not be used
+    /// again.
     #[must_use]
     pub fn refused_by(&self) -> Option<NodeId> {
         self.refused_by
     }
 
-    /// Marks this directory as a copy. The mark is part of the starts, so that it needs no room on the disk, and is
-    /// gone once the right directory is copied over this one.
+    /// Marks this data directory as a copy that peer `by` rejected. The flag is stored in the start history, so it
+    /// needs no extra disk space, and it disappears when the correct directory is copied over this one.
     pub fn mark_as_copy(&mut self, by: NodeId) {
         self.refused_by = Some(by);
     }
 
-    /// The name of [`Self::cluster_incarnation`] in release 0.1.1.
+    /// The name of [`Self::cluster_incarnation`] in release 0.1.1, kept for compatibility.
     #[doc(hidden)]
     #[must_use]
     pub fn life(&self) -> ClusterIncarnation {
         self.cluster_incarnation
     }
 
-    /// The incarnation of the cluster in which the directory takes part.
+    /// Returns the cluster incarnation that this data directory belongs to.
     #[must_use]
     pub fn cluster_incarnation(&self) -> ClusterIncarnation {
         self.cluster_incarnation
     }
 
-    /// Notes in which incarnation of its cluster the node joins it.
+    /// Records the incarnation of the cluster that the node is joining.
     pub fn join(&mut self, cluster_incarnation: ClusterIncarnation) {
         self.cluster_incarnation = cluster_incarnation;
     }
 
-    /// Whether a recovery of the cluster has begun to change the directory and did not end.
+    /// Returns whether a cluster recovery started modifying this data directory and hasn't finished.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.is_recovering
     }
 
-    /// Begins a recovery of the cluster with a new incarnation. Starts count within an incarnation: those of peers are forgotten, and
-    /// whoever has refused the directory as a copy no longer counts.
+    /// Starts a cluster recovery under a new cluster incarnation. Starts are only compared within one incarnation, so
+    /// this clears the peers' known starts and any rejection of this directory as a copy.
     pub fn begin_recovery(&mut self, cluster_incarnation: ClusterIncarnation) {
         *self =
             Self { own: std::mem::take(&mut self.own), cluster_incarnation, is_recovering: true, ..Self::default() };
     }
 
-    /// Ends a recovery: the directory may be used again.
+    /// Marks the cluster recovery as finished, so that the data directory may be used again.
     pub fn end_recovery(&mut self) {
         self.is_recovering = false;
     }
 
-    /// The last known start of a peer.
+    /// Returns the last known start of a peer, if any.
     #[must_use]
     pub fn known(&self, peer: NodeId) -> Option<Start> {
         self.peers.get(&peer).copied()
     }
 
-    /// Judges the start of a peer. `known_answers` says whether the last known start of this peer still answers.
-    /// Returns `true` if the new start must be stored before any message of the peer is accepted.
+    /// Checks the start that a peer sent in its handshake, and records it if it is new. `known_answers` is whether the
+    /// process of the peer's last known start is still responding.
+    ///
+    /// Returns `true` if the start history changed, in which case it must be persisted before any message from the peer
+    /// is accepted.
     ///
     /// # Errors
-    /// The reason, if the peer is refused.
+    /// Fails if the peer runs on a stale copy of its data directory, or if its earlier process is still running.
     pub fn meet(&mut self, peer: NodeId, met: &Introduction, known_answers: bool) -> Result<bool, Refusal> {
         let start = met.start;
         if start == Start::default() {
@@ -162,10 +176,10 @@ impl Starts {
         }
 
         if let Some(known) = self.known(peer) {
-            // The same run greets again, as after a broken connection.
+            // The same run is repeating its handshake, for example after a broken connection.
             if start.run == known.run {
-                // A greeting may arrive after one later increase, but not after two. Further back means that the
-                // directory was replaced while the node ran.
+                // A delayed handshake may be one increment behind, but not two. A larger gap means that the directory
+                // was replaced while the node was running.
                 if start.number.saturating_add(1) < known.number {
                     return Err(Refusal::OlderCopy { node: peer });
                 }
@@ -173,8 +187,9 @@ impl Starts {
                     return Ok(false);
                 }
             } else {
-                // Another run must descend from the known one. A directory that lists the known run with a lower number
-                // was copied in the middle of that run. A full list may have forgotten the run.
+                // A different run must descend from the known run. If the directory lists the known run with a lower
+                // number, it was copied in the middle of that run. If the list is full, the known run may have been
+                // dropped from it.
                 let goes_on = |before: &Start| before.run == known.run && before.number >= known.number;
                 let is_known = met.earlier.iter().any(|before| before.run == known.run);
                 let descends =
@@ -184,7 +199,8 @@ impl Starts {
                     return Err(Refusal::OlderCopy { node: peer });
                 }
 
-                // The start is a later one, but the earlier process still answers: two processes use one directory.
+                // This is a later start, but the earlier process still responds, so two processes are using the same
+                // directory.
                 if known_answers {
                     point!(SecondStartRefused);
                     return Err(Refusal::StillRuns { node: peer });
@@ -193,13 +209,13 @@ impl Starts {
         }
 
         if start.number == 0 {
-            // There is nothing to compare a later start with.
+            // An uncounted start is not recorded, since later starts can't be compared with it.
             return Ok(false);
         }
 
         self.peers.insert(peer, start);
         if self.peers.len() > PEERS_MAX {
-            // Ids grow, so the lowest one is most likely that of a node that is gone.
+            // Ids are assigned in increasing order, so the lowest id most likely belongs to a node that is gone.
             let first = self.peers.keys().copied().find(|known| *known != peer);
             if let Some(first) = first {
                 self.peers.remove(&first);
@@ -208,15 +224,16 @@ impl Starts {
         Ok(true)
     }
 
-    /// Forgets peers that are no members any more, before another one would make the file grow.
+    /// Drops the starts of peers that are no longer members, if recording one more peer would make the `starts` file
+    /// grow.
     pub fn make_room(&mut self, is_member: impl Fn(NodeId) -> bool) {
         if self.peers.len() >= RELEASED_PEERS_MAX {
             self.peers.retain(|peer, _| is_member(*peer));
         }
     }
 
-    /// Whether a later start of the peer has been accepted than the one with this run. Messages of the older start must
-    /// then be ignored.
+    /// Returns whether `start` was superseded by a later start of the same peer. Messages from a superseded start must
+    /// be ignored.
     #[must_use]
     pub fn is_over(&self, peer: NodeId, start: Start) -> bool {
         start.number > 0 && self.known(peer).is_some_and(|known| known.run != start.run)

@@ -1,9 +1,13 @@
-//! The file `starts`, in which a data directory stores its starts, and whether it is a copy that must not be used.
+//! The `starts` file, in which a data directory stores its start history and whether it is a copy that must not be
+//! used.
 //!
-//! It is created once and then overwritten in place, so that a node can start and count on a full disk. It holds
-//! the same content twice. The second half is written only after the first is synced, so that one of them is always
-//! complete. The starts are not in the identity file, because released builds would refuse an identity file with
-//! additional content as damaged. In a cluster of more members than those builds allow, a larger file replaces it, once.
+//! The file is created once and then overwritten in place, so that a node can start and update its count on a full
+//! disk. It consists of two halves with the same content. The second half is only written after the first is synced, so
+//! one half is always intact. If the cluster grows beyond the member limit of earlier releases, the file is replaced by
+//! a larger one, once.
+//!
+//! The starts are not stored in the identity file, because earlier releases would reject an identity file with extra
+//! content as corrupt.
 
 use std::collections::BTreeMap;
 
@@ -23,27 +27,28 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-/// The path of the starts in a data directory.
+/// The path of the start history file, relative to the data directory.
 pub const STARTS_PATH: &str = "starts";
-/// The path of the starts while they are written for the first time.
+/// The temporary path at which a new `starts` file is written before it is renamed into place.
 const TEMP_PATH: &str = "starts.new";
-/// First bytes of each half.
+/// Magic number at the beginning of each half of the `starts` file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kvstarts");
 const FORMAT: u8 = 1;
-/// Bytes of a half: enough for [`RELEASED_PEERS_MAX`] peers.
+/// Size of each half of the `starts` file in bytes, enough for [`RELEASED_PEERS_MAX`] peers.
 const HALF_BYTES: usize = 4096;
-/// The same for [`PEERS_MAX`].
+/// Size of each half of an enlarged `starts` file in bytes, enough for [`PEERS_MAX`] peers.
 const LARGE_HALF_BYTES: usize = 32 << 10;
 
 impl Starts {
-    /// Counts a new start of a directory, with its random number, and stores it. After that it may be sent to peers.
+    /// Records and persists a new start of the data directory, with the random id `run`. The start may then be sent to
+    /// peers.
     ///
-    /// If a directory has never counted and the disk is full, the node starts all the same, and counts later: it may be
-    /// needed to free space. `is_used` says whether the directory has an identity. If not, any stored starts belong to
-    /// a cluster that is gone.
+    /// If the directory has no start history yet and the disk is full, the node starts anyway and stores its count
+    /// later, since the node may be needed to free up space. `is_used` is whether the directory has an identity. If it
+    /// doesn't, any stored starts belong to a cluster that no longer exists, and are ignored.
     ///
     /// # Errors
-    /// If it can't be stored.
+    /// Fails if the start history can't be read or stored.
     pub fn start(disk: &mut impl FileDisk, is_used: bool, run: u64) -> Result<Self, IdentityError> {
         let found = if is_used { Self::load(disk)? } else { None };
         let is_first = found.is_none();
@@ -56,20 +61,21 @@ impl Starts {
         }
     }
 
-    /// Reads the stored starts; `None` if there are none.
+    /// Loads the start history from disk. Returns `None` if there is no `starts` file.
     ///
     /// # Errors
-    /// If they can't be read, or neither half is complete.
+    /// Fails on a disk error, or if neither half of the file is intact.
     pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
         let Some(half_bytes) = stored_half_bytes(disk)? else { return Ok(None) };
         let first = disk.read(STARTS_PATH, 0, half_bytes)?;
         let second = disk.read(STARTS_PATH, half_bytes as u64, half_bytes)?;
-        // `store` writes the first half first, so that one is the newer if both are intact.
+        // `store` writes the first half first, so if both halves are intact, the first is the newer.
         let found = Self::decode(first.clone()).or_else(|_| Self::decode(second.clone()));
         let starts = found.map_err(|_| IdentityError::Damaged)?;
 
-        // The next `store` overwrites the first half, and relies on the second. A crash may have torn that one. Or its
-        // last sync may have failed, so that the system shows data that are not on the disk.
+        // The next `store` overwrites the first half and relies on the second as a fallback, so rewrite the second now.
+        // A crash may have torn it. Or its last fsync may have failed, in which case reads return data that is not on
+        // disk.
         if first == second || Self::decode(second).is_err() {
             disk.write(STARTS_PATH, half_bytes as u64, &first)?;
             disk.sync(STARTS_PATH)?;
@@ -77,10 +83,11 @@ impl Starts {
         Ok(Some(starts))
     }
 
-    /// Writes and syncs the starts, replacing the previous ones.
+    /// Writes and syncs the start history, replacing the previous version.
     ///
     /// # Errors
-    /// `Full` only if there is no file yet, or it must grow; then nothing has changed. After any other error the process must stop.
+    /// Returns `Full` only if the file doesn't exist yet or has to grow, and in that case nothing was changed. After
+    /// any other error the process must exit.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
         let stored = stored_half_bytes(disk)?;
         let half = self.encode(if self.peers.len() > RELEASED_PEERS_MAX {
@@ -89,8 +96,8 @@ impl Starts {
             stored.unwrap_or(HALF_BYTES)
         });
 
-        // Overwriting needs no free space. Each half is synced before the next is touched, so a crash tears at most
-        // one.
+        // Overwriting in place needs no free space. Each half is synced before the next is written, so a crash tears at
+        // most one of them.
         if stored == Some(half.len()) {
             for offset in [0, half.len() as u64] {
                 disk.write(STARTS_PATH, offset, &half)?;
@@ -99,7 +106,7 @@ impl Starts {
             return Ok(());
         }
 
-        // The file is new or must grow. It gets its name only when it is complete.
+        // The file is new or has to grow. Write it under a temporary name, and rename it once it is complete.
         disk.remove(TEMP_PATH)?;
         disk.write(TEMP_PATH, 0, &[&half[..], &half[..]].concat())?;
         disk.sync(TEMP_PATH)?;
@@ -122,9 +129,9 @@ impl Starts {
             put_start(&mut out, *start);
         }
 
-        // Nodes count from 1.
+        // Node ids start at 1, so 0 means none.
         put_varint(&mut out, self.refused_by.map_or(0, |by| by.0));
-        // Builds that know of no incarnations leave zeros here, which stand for the first.
+        // Builds that predate cluster incarnations leave zeros here, which decode as the first incarnation.
         put_varint(&mut out, self.cluster_incarnation.number);
         put_u64(&mut out, self.cluster_incarnation.run);
         put_u8(&mut out, u8::from(self.is_recovering));

@@ -1,10 +1,15 @@
-//! The placement of a new cluster that has zones, or many nodes. Zones come before balance: each shard has the least
-//! crowding that the nodes allow, and within that its replicas go to the nodes with the least load by weight.
+//! Initial replica placement for a cluster that has zones or many nodes.
 //!
-//! Nodes of equal weight form *groups*, as small as the replication allows, and each shard stays within one. So a node
-//! has as few partners, and as large batches, as in a cluster of three.
+//! Zone diversity takes priority over balance. Each shard gets the lowest *crowding* (the largest number of its
+//! replicas in any one zone) that the nodes allow. Within that constraint, replicas go to the nodes with the lowest
+//! load relative to their weight.
 //!
-//! Invariant: the result never changes. Each start computes it again from the founding record.
+//! Nodes of equal weight are divided into *groups*, as small as the replication factor allows, and each shard is placed
+//! within one group. A node then shares shards with as few peers as in a three-node cluster, and its message batches
+//! are just as large.
+//!
+//! Invariant: the output for a given input never changes, because every node recomputes it from the bootstrap record at
+//! each start.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +19,8 @@ use crate::model::{
     types::{META_SHARD, NodeId, Position, ShardId},
 };
 
-/// The same as [`place`](super::place), and the meta shard too.
+/// Places shards on nodes, giving zone diversity priority over balance. The arguments and result are as for
+/// [`place`](super::place), except that the result also includes the meta shard.
 #[must_use]
 pub fn place_by_zones(
     nodes: &[NodeDescription],
@@ -26,8 +32,8 @@ pub fn place_by_zones(
     let mut nodes = Vec::from_iter(ring.nodes.iter().copied().cloned());
     let all = ids(&nodes);
 
-    // More groups are smaller ones, so the highest count that works wins. Dealing the nodes out in the order of their
-    // zones spreads each zone over the groups.
+    // Smaller groups are better, so use the highest group count that works. Assigning nodes round-robin in zone order
+    // spreads each zone across the groups.
     nodes.sort_by(|one, other| one.zone.cmp(&other.zone));
     let are_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);
     let mut counts = (2..=nodes.len() / replication.max(1) as usize).rev().filter(|_| are_equal);
@@ -37,8 +43,9 @@ pub fn place_by_zones(
     placed.into_iter().chain([(META_SHARD, choose(&zones, &all, zones.meta_replicas_max(&all)))]).collect()
 }
 
-/// Deals the nodes, which are sorted by zone, to so many groups. `None` if that crowds a zone more, or loads its nodes
-/// unevenly.
+/// Assigns `nodes`, which must be sorted by zone, round-robin to `count` groups, and places each shard within one
+/// group. Returns `None` if that would put more of a shard's replicas in one zone than necessary, or load the nodes of
+/// a zone unevenly.
 fn place_in_groups(
     nodes: &[NodeDescription],
     count: usize,
@@ -53,14 +60,14 @@ fn place_in_groups(
         return None;
     }
 
-    // Groups can differ in size, so each shard goes to the one that then has the fewest shards for each node.
+    // Groups can differ in size, so each shard goes to the group that would then have the fewest shards per node.
     for (shard, first) in shards {
         let (_, dealt) = groups.iter_mut().min_by_key(|(group, dealt)| (dealt.len() + 1) * 1_000 / group.len())?;
         dealt.insert(*shard, *first);
     }
 
     let placed = Vec::from_iter(groups.iter().flat_map(|(group, dealt)| place_in(group, zones, dealt, replication)));
-    // Only nodes of one zone are compared: keeping the crowding low may load the zones differently.
+    // Only compare nodes within a zone, since minimizing crowding may put different loads on different zones.
     let is_even = |zone: &[NodeDescription]| {
         let loads = zone.iter().map(|node| placed.iter().filter(|(_, on)| on.contains(&node.node)).count());
         loads.clone().max() <= loads.min().map(|least| least + 1)
@@ -81,7 +88,8 @@ fn place_in(
     let mut placed = Vec::with_capacity(shards.len());
     for first in shards.values() {
         let mut walk = ring.walk(*first);
-        // Nodes of equal load stay in the order of the walk, so that shards do not all share the same nodes.
+        // The stable sort keeps equally loaded nodes in ring order, so that the shards don't all end up on the same
+        // nodes.
         let mut order = walk.clone();
         order.sort_by(|&one, &other| ((loads[one] + 1) * weights[other]).cmp(&((loads[other] + 1) * weights[one])));
         let chosen = choose(zones, &Vec::from_iter(order.iter().map(|node| ids[*node])), replication as usize);
@@ -94,7 +102,8 @@ fn place_in(
     shards.keys().copied().zip(placed).collect()
 }
 
-/// The first of these nodes with which the crowding stays the least possible.
+/// Picks `replicas` nodes in the given order, skipping any node that would put more replicas in one zone than
+/// necessary.
 fn choose(zones: &Zones, nodes: &[NodeId], replicas: usize) -> Vec<NodeId> {
     let crowding = zones.crowding_min(nodes, replicas);
     let mut chosen = Vec::new();

@@ -1,24 +1,28 @@
-//! The placement of shards on nodes, as a pure function of the nodes and the shards.
+//! Placement of shards on nodes, as a pure function of the nodes and the shards.
 //!
-//! A cluster that is founded with zones, or with nodes for several groups, is placed by [`place_by_zones`].
-//! This page is about [`place`], which places all others, and those that releases 0.1.0 and 0.1.1 have founded.
+//! A cluster that is bootstrapped with zones, or with enough nodes to form several groups, is placed by
+//! [`place_by_zones`]. This page describes [`place`], which is used for all other clusters, and for clusters
+//! bootstrapped by releases 0.1.0 and 0.1.1.
 //!
-//! A shard is placed at the first position of its arc. From there the algorithm walks the ring clockwise. The first
-//! nodes that it meets get the replicas. Nodes of other zones are preferred to a second node of the same zone, and
-//! nodes that have reached their bound are skipped. The *preferred leader* is the first of the replicas whose node
-//! is preferred for fewer shards than its bound.
+//! The algorithm is consistent hashing with bounded loads. It walks the hash ring clockwise from the first position of
+//! the shard's arc, and assigns the replicas to the first nodes it encounters. It prefers a node in a new zone to a
+//! second node in the same zone, and skips nodes that have reached their load bound. The *preferred leader* is the
+//! first replica whose node is still below its bound for preferred leaders.
 //!
-//! A node's bound is its fair share by weight, rounded up, plus one. There is one bound for replicas and one for
-//! preferred leaders. A node holds at most one replica of a shard, so the other nodes share what a heavy node can't
-//! take. The bound has priority over the zones: with zones of unequal weight, or with more zones than replicas, some
-//! shards (with equal zones the last one or two) have two replicas in one zone, so that no node is overloaded. The
-//! bound for replicas always holds. If all nodes of a shard have already reached the bound for preferred leaders, one
-//! of them passes another of its shards on. This can fail only if weights differ, and then the bound is exceeded.
+//! A node's bound is its fair share by weight, rounded up, plus one. Replicas and preferred leaders have separate
+//! bounds. A node holds at most one replica of a shard, so the part of a heavy node's share that it can't take is
+//! divided among the other nodes.
 //!
-//! The table was measured with equal nodes, 3 replicas, and eight sets of ids for each row
-//! (`tests::the_figures_in_the_documentation`). It has the greatest load divided by the average, for replicas and for
-//! preferred leaders. Then follows the share of all replicas that move when a node joins and when one leaves, and the
-//! part of these that moves between the remaining nodes, because of the bound.
+//! The bound takes priority over zones. If zones have unequal weights, or there are more zones than replicas, some
+//! shards get two replicas in one zone so that no node is overloaded. With equal zones this only affects the last one
+//! or two shards. The replica bound always holds. If all of a shard's nodes have reached their preferred leader bound,
+//! one of them hands the leadership of another shard to a different node. This can only fail if weights differ, and the
+//! bound is then exceeded.
+//!
+//! The table was measured with equal nodes, 3 replicas, and eight sets of node ids per row
+//! (`tests::the_figures_in_the_documentation`). The *replicas* and *leaders* columns show the maximum load divided by
+//! the average. The *join* and *leave* columns show the fraction of all replicas that move when a node joins or leaves.
+//! *Between old* is the part that moves between the other nodes because of the bound.
 //!
 //! | nodes | shards | replicas | leaders | join (ideal) | between old | leave (ideal) | between old |
 //! |---|---|---|---|---|---|---|---|
@@ -40,10 +44,11 @@
 //! | 100 | 400 | 1.08 | 1.25 | 1.6 % (1.0 %) | 0.7 % | 5.3 % (1.0 %) | 4.3 % |
 //! | 100 | 6400 | 1.01 | 1.02 | 1.7 % (1.0 %) | 0.8 % | 1.5 % (1.0 %) | 0.5 % |
 //!
-//! With few shards the additional one in the bound has the greatest effect: 12 shards on 10 nodes are 3.6 replicas for
-//! each, and at most 5.
+//! The "plus one" in the bound matters most when there are few shards: 12 shards on 10 nodes average 3.6 replicas per
+//! node, with a maximum of 5.
 //!
-//! [`place`] returns the target, and [`next_step`] the next step from the current placement towards it.
+//! [`place`] returns the target placement, and [`next_step`] returns the next step from the current placement towards
+//! that target.
 
 mod by_zones;
 mod zones;
@@ -60,13 +65,13 @@ use crate::model::{
     types::{META_SHARD, NodeId, Position, ShardId},
 };
 
-/// Most replicas of the meta shard.
+/// Maximum number of replicas of the meta shard.
 pub const META_REPLICAS_MAX: usize = 5;
 
-/// Places shards on nodes. Each shard is given with the first position of its arc. The result has the nodes of its
-/// replicas, the preferred leader first.
+/// Places shards on nodes. `shards` maps each shard to the first ring position of its arc. Returns the nodes that hold
+/// each shard's replicas, with the preferred leader first.
 ///
-/// There are `replication` replicas, or as many as there are nodes with a weight above 0.
+/// Each shard gets `replication` replicas, or one per node with a non-zero weight if there are fewer such nodes.
 #[must_use]
 pub fn place(
     nodes: &[NodeDescription],
@@ -85,7 +90,8 @@ pub fn place(
         let capacities: Vec<usize> = (0..replicas.len()).map(|node| replicas_bounds[node] - replicas[node]).collect();
         let walk = ring.walk(*first);
 
-        // Wide nodes are chosen first, as many as the later shards can't do without. Any node with room fills the rest.
+        // First choose as many wide nodes (see `wide_nodes_needed`) as it takes to leave enough capacity for the later
+        // shards. Then fill up with any nodes that have capacity.
         let wide = |node: usize| capacities[node] >= left;
         let needed = wide_nodes_needed(&capacities, left, replication);
         let chosen = choose(&ring, &walk, needed, Vec::new(), wide);
@@ -102,8 +108,8 @@ pub fn place(
     shards.keys().copied().zip(placed.into_iter().map(ids)).collect()
 }
 
-/// The nodes of the meta shard's replicas, the preferred leader first: those with the lowest ids, one for each zone
-/// before a second one of any.
+/// Returns the nodes that hold the meta shard's replicas, with the preferred leader first. It picks the nodes with the
+/// lowest ids, and takes one node from every zone before taking a second from any.
 #[must_use]
 pub fn place_meta(nodes: &[NodeDescription]) -> Vec<NodeId> {
     let ring = NodeRing::new(nodes);
@@ -112,37 +118,38 @@ pub fn place_meta(nodes: &[NodeDescription]) -> Vec<NodeId> {
     chosen.into_iter().map(|node| ring.nodes[node].node).collect()
 }
 
-/// One change of a shard's placement.
+/// A single change to a shard's placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Add a replica on a node.
+    /// Adds a replica of a shard on a node.
     Add {
-        /// The shard.
+        /// The shard that gains a replica.
         shard: ShardId,
-        /// The node.
+        /// The node that receives the new replica.
         node: NodeId,
     },
-    /// Make another of its nodes the preferred leader.
+    /// Changes a shard's preferred leader to another node that holds a replica of it.
     Prefer {
-        /// The shard.
+        /// The shard whose preferred leader changes.
         shard: ShardId,
-        /// The node, which has a replica.
+        /// The new preferred leader, which already holds a replica of the shard.
         node: NodeId,
     },
-    /// Remove a replica from a node.
+    /// Removes a shard's replica from a node.
     Remove {
-        /// The shard.
+        /// The shard that loses a replica.
         shard: ShardId,
-        /// The node.
+        /// The node whose replica is removed.
         node: NodeId,
     },
 }
 
-/// The next step from the current placement to that of [`place`] and [`place_meta`]; `None` when it is reached.
+/// Returns the next step from the current placement towards the target given by [`place`] and [`place_meta`], or `None`
+/// if the target is reached.
 ///
-/// One shard is moved after another, and each replica by replica: a new one is added before an old one is removed.
-/// Every step reduces the number of missing replicas, of surplus replicas or of wrong preferred leaders, so the
-/// sequence ends.
+/// Shards are moved one at a time, replica by replica, and a new replica is added before an old one is removed. Every
+/// step reduces the number of missing replicas, surplus replicas or wrong preferred leaders, so the sequence
+/// terminates.
 #[must_use]
 pub fn next_step(nodes: &[NodeDescription], rows: &[ShardRow], replication: u32) -> Option<Step> {
     let positions = rows.iter().filter_map(|row| Some((row.shard, row.arc?.first))).collect();
@@ -156,24 +163,25 @@ fn next_step_for_shard(row: &ShardRow, target: &[NodeId]) -> Option<Step> {
     let preferred = *target.first()?;
     let missing = target.iter().find(|node| row.replica_on(**node).is_none());
     let surplus = row.replicas.iter().map(|place| place.node).find(|node| !target.contains(node));
-    // A surplus replica goes before a further one is added, so the shard has at most one too many.
+    // A surplus replica is removed before another is added, so the shard never has more than one extra replica.
     if let Some(node) = missing
         && (row.replicas.len() <= target.len() || surplus.is_none())
     {
         return Some(Step::Add { shard, node: *node });
     }
-    // The preferred leader changes before a replica is removed, so that the shard does not lose its leader with it.
+    // Change the preferred leader before removing a replica, so that the removal doesn't take away the shard's leader.
     if row.replica_on(preferred).is_some() && row.preferred_leader() != Some(preferred) {
         return Some(Step::Prefer { shard, node: preferred });
     }
     surplus.map(|node| Step::Remove { shard, node })
 }
 
-/// The positions of all nodes on the ring.
+/// The positions of all nodes on the hash ring.
 struct NodeRing<'a> {
-    /// Nodes with a weight above 0, ascending by id. Other functions identify a node by its index here.
+    /// The nodes with a non-zero weight, sorted by id. The placement functions identify a node by its index in this
+    /// list.
     nodes: Vec<&'a NodeDescription>,
-    /// Every position with its node, ascending.
+    /// Every node position on the ring, in ascending order, paired with the index of its node.
     places: Vec<(Position, usize)>,
 }
 
@@ -190,7 +198,7 @@ impl<'a> NodeRing<'a> {
         Self { nodes, places }
     }
 
-    /// All nodes, in the order in which a walk from this position first meets them.
+    /// Returns the indexes of all nodes, in the order in which a clockwise walk from `from` first encounters them.
     fn walk(&self, from: Position) -> Vec<usize> {
         let start = self.places.partition_point(|(place, _)| *place < from);
         let mut met = vec![false; self.nodes.len()];
@@ -206,25 +214,26 @@ impl<'a> NodeRing<'a> {
         order
     }
 
-    /// Whether two nodes are in the same zone. A node with an empty zone has one of its own.
+    /// Returns whether two nodes are in the same zone. A node with an empty zone name counts as its own zone.
     fn share_zone(&self, left: usize, right: usize) -> bool {
         let zone = &self.nodes[left].zone;
         left == right || (!zone.is_empty() && *zone == self.nodes[right].zone)
     }
 }
 
-/// The number of *wide* nodes that must be chosen for the next shard. A wide node has room for every remaining shard.
+/// Returns how many *wide* nodes must be chosen for the next shard. A node is wide if it has capacity for a replica of
+/// every remaining shard.
 ///
-/// A wide node loses room each time it is skipped. If that happened too often, the last shards would find too few nodes
-/// below their bound.
+/// A wide node loses usable capacity each time it is skipped. If that happened too often, there would be too few nodes
+/// below their bound left for the last shards.
 fn wide_nodes_needed(capacities: &[usize], shards_left: usize, replication: usize) -> usize {
     let wide = capacities.iter().filter(|room| **room >= shards_left).count();
     let total: usize = capacities.iter().map(|room| room.min(&shards_left)).sum();
     wide.saturating_sub(total.saturating_sub(shards_left * replication)).min(replication)
 }
 
-/// Adds fitting nodes to `chosen` until it has `count`, those of new zones first. The result is in the order of the
-/// walk.
+/// Adds nodes that satisfy `fits` to `chosen` until it has `count` nodes, preferring nodes in zones that are not used
+/// yet. Returns the chosen nodes in `walk` order.
 fn choose(
     ring: &NodeRing<'_>,
     walk: &[usize],
@@ -243,12 +252,12 @@ fn choose(
     walk.iter().copied().filter(|node| chosen.contains(node)).collect()
 }
 
-/// Puts the preferred leader of each shard first: the first of its nodes that is preferred for fewer shards than its
-/// bound.
+/// Chooses each shard's preferred leader and moves it to the front of the shard's node list. The preferred leader is
+/// the first node that is still below its bound in `preferred_max`.
 ///
-/// If there is none, another shard of one of these nodes is passed on to another of that shard's nodes, if necessary
-/// through several shards. If that fails too, because weights differ, the node that exceeds its bound the least becomes
-/// the preferred leader.
+/// If all of a shard's nodes are at their bound, one of them hands the leadership of another shard to a different
+/// replica, if necessary through a chain of several shards. If that fails too, because weights differ, the node that
+/// exceeds its bound the least is chosen.
 fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize]) {
     let mut preferred = vec![0; preferred_max.len()];
     for shard in 0..placed.len() {
@@ -259,7 +268,7 @@ fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize
             continue;
         }
 
-        // All nodes of the shard are at their bound or above it, so the subtraction can't underflow.
+        // All of the shard's nodes are at or above their bound, so the subtraction can't underflow.
         let places = 0..placed[shard].len();
         let least = places.min_by_key(|place| preferred[placed[shard][*place]] - preferred_max[placed[shard][*place]]);
         if let Some(place) = least {
@@ -269,8 +278,9 @@ fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize
     }
 }
 
-/// Finds a preferred leader for a shard. The shards before `settled` have theirs already. Each node is asked once,
-/// which bounds the recursion.
+/// Tries to find a preferred leader for `shard`, reassigning other shards' leaders if necessary, and returns whether it
+/// succeeded. The shards before index `settled` already have a preferred leader. Each node is visited at most once, as
+/// tracked in `asked`, which bounds the recursion.
 fn find_preferred_leader(
     placed: &mut [Vec<usize>],
     shard: usize,
@@ -286,7 +296,8 @@ fn find_preferred_leader(
         return true;
     }
 
-    // No node of this shard has room to lead it. One of them may be able to pass on a shard that it leads already.
+    // All of this shard's nodes are at their leader bound. One of them may be able to hand off a shard that it already
+    // leads.
     for place in 0..placed[shard].len() {
         let node = placed[shard][place];
         if std::mem::replace(&mut asked[node], true) {
@@ -296,7 +307,7 @@ fn find_preferred_leader(
             if placed[other][0] == node
                 && find_preferred_leader(placed, other, settled, preferred, preferred_max, asked)
             {
-                // The other shard got another preferred leader, so the node can take this shard in its place.
+                // The other shard got a different preferred leader, so this node can lead this shard instead.
                 placed[shard][..=place].rotate_right(1);
                 return true;
             }
@@ -305,7 +316,8 @@ fn find_preferred_leader(
     false
 }
 
-/// Each node's fair share of `total` by weight, rounded up, plus one. A node can take at most `each_max`.
+/// Returns each node's load bound: its fair share of `total` by weight, rounded up, plus one. A node whose share would
+/// exceed `each_max` is capped at `each_max`, and the excess is divided among the other nodes.
 fn bounds(weights: &[u64], total: usize, each_max: usize) -> Vec<usize> {
     let mut full = vec![false; weights.len()];
     loop {
@@ -324,7 +336,7 @@ fn bounds(weights: &[u64], total: usize, each_max: usize) -> Vec<usize> {
             return weights.iter().zip(&full).map(bound).collect();
         }
 
-        // A node can't take a share above `each_max`, so the next round divides its excess among the others.
+        // A node can't take a share above `each_max`, so the next iteration divides its excess among the other nodes.
         for node in over {
             full[node] = true;
         }

@@ -1,4 +1,4 @@
-//! Tests of the properties of placement, and of the figures in its documentation.
+//! Property tests for replica placement, and the measurements behind the table in its documentation.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ fn node(id: u64, zone: &str, weight: u32) -> NodeDescription {
     }
 }
 
-/// Equal nodes with these ids, each in a zone of its own.
+/// Creates nodes of equal weight with the given ids, each in its own zone.
 fn nodes(ids: impl IntoIterator<Item = u64>) -> Vec<NodeDescription> {
     ids.into_iter().map(|id| node(id, "", 1)).collect()
 }
@@ -72,7 +72,8 @@ fn whole(nodes: &[NodeDescription], count: u32, replication: u32) -> Placed {
     placed
 }
 
-/// A change of this placement would move replicas in clusters that are founded but have not reached their target.
+/// Pins the placement output. Changing it would move replicas in clusters that are bootstrapped but haven't reached
+/// their target placement yet.
 #[test]
 fn golden_placement() {
     let leaders: Vec<u64> = place(&nodes(1..=3), &shards(12), 3).values().map(|nodes| nodes[0].0).collect();
@@ -81,7 +82,8 @@ fn golden_placement() {
     assert_eq!(fifth, [8, 7, 9]);
 }
 
-/// Sums over several sets of ids.
+/// Placement statistics over several sets of node ids: the worst load imbalance, and the average fraction of replicas
+/// that move on a join or leave.
 #[derive(Default)]
 struct Figures {
     replicas_worst: f64,
@@ -125,7 +127,7 @@ fn figures(count: u64, shard_count: u32) -> Figures {
     figures
 }
 
-/// Measures the figures in the documentation of this module. Run it with `--ignored --nocapture` to see them.
+/// Measures the figures in the placement module's documentation. Run with `--ignored --nocapture` to print them.
 #[test]
 #[ignore = "slow"]
 fn the_figures_in_the_documentation() {
@@ -225,8 +227,8 @@ proptest! {
         let placed = place(&nodes, &shards(count), 3);
         let zones_of = |chosen: &Vec<NodeId>| chosen.iter().map(|node| node.0 % zones).collect::<BTreeSet<_>>().len();
         let shared = placed.values().filter(|chosen| zones_of(chosen) < 3).count();
-        // With as many zones as replicas no shard has two replicas in one zone. With more zones the last shards may
-        // find too few zones with room.
+        // With as many zones as replicas, no shard has two replicas in one zone. With more zones, too few zones may
+        // have capacity left for the last shards.
         prop_assert!(shared <= if zones == 3 { 0 } else { 2 }, "{} shards", shared);
     }
 
@@ -255,7 +257,7 @@ proptest! {
         while let Some(step) = next_step(&after, &rows, replication) {
             apply(&mut rows, step, &mut replica);
             steps += 1;
-            // Each replica is added or removed once, and each preferred leader changes once.
+            // Each replica is added or removed at most once, and each preferred leader changes at most once.
             prop_assert!(steps <= begun + wanted + rows.len(), "it does not end");
             prop_assert!(rows.iter().all(|row| row.replicas.len() >= least[&row.shard]));
         }

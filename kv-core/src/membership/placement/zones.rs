@@ -1,7 +1,8 @@
-//! Failure domains: how the replicas of a shard lie in zones, and how many failures a cluster can bear.
+//! Failure domains: how a shard's replicas are distributed across zones, and how many failures a cluster can tolerate.
 //!
-//! There is one measure, the *crowding* of a shard: the most of its voters that stand in one zone. A shard survives the
-//! loss of any zone if that is less than half of them. Founding, successors, balance and repair all go by it.
+//! The one metric is a shard's *crowding*: the largest number of its voters in any single zone. A shard survives the
+//! loss of any zone if its crowding is less than half its voters. Bootstrap placement, the choice of replacement nodes,
+//! rebalancing and repair all use this metric.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +12,15 @@ use crate::model::{
     types::{META_SHARD, NodeId, ShardId},
 };
 
-/// The zones of nodes. A node without a zone, or one that is not known, has a zone of its own.
+/// Maps nodes to their zones (failure domains). An unknown node, or a node without a zone name, counts as its own zone.
 #[derive(Clone, Debug, Default)]
 pub struct Zones {
-    /// Each node with a named zone, and the first node of that zone.
+    /// Maps each node in a named zone to the first node of that zone, which serves as the zone's id.
     first: BTreeMap<NodeId, NodeId>,
 }
 
 impl Zones {
-    /// The zones of these nodes, each given with the name of its zone.
+    /// Creates the zone mapping from pairs of node id and zone name.
     #[must_use]
     pub fn new<'a>(nodes: impl IntoIterator<Item = (NodeId, &'a str)>) -> Self {
         let mut names = BTreeMap::new();
@@ -27,46 +28,49 @@ impl Zones {
         Self { first: named.map(|(node, zone)| (node, *names.entry(zone).or_insert(node))).collect() }
     }
 
-    /// The zones of these nodes.
+    /// Creates the zone mapping from node descriptions.
     #[must_use]
     pub fn of(nodes: &[NodeDescription]) -> Self {
         Self::new(nodes.iter().map(|node| (node.node, node.zone.as_str())))
     }
 
-    /// The zones of the nodes of a map. All members of a host have that of its first.
+    /// Creates the zone mapping for the nodes in a shard map. All members on a host are in the zone of the host's first
+    /// member.
     #[must_use]
     pub fn of_map(map: &ShardMap) -> Self {
         let zone = |node| map.node(map.members.hosts.of(node)).map_or("", |first| first.zone.as_str());
         Self::new(map.nodes.iter().map(|node| (node.node, zone(node.node))))
     }
 
-    /// The number of zones that have a name.
+    /// Returns the number of named zones.
     #[must_use]
     pub fn named_zone_count(&self) -> usize {
         self.first.iter().filter(|(node, first)| node == first).count()
     }
 
-    /// How many of `nodes` stand in the zone of `node`.
+    /// Returns how many of `nodes` are in the same zone as `node`.
     #[must_use]
     pub fn count_in_same_zone(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         let zone = self.zone(node);
         nodes.iter().filter(|other| self.zone(**other) == zone).count()
     }
 
-    /// The most of these nodes that stand in one zone.
+    /// Returns the largest number of `nodes` that are in any single zone.
     #[must_use]
     pub fn crowding(&self, nodes: &[NodeId]) -> usize {
         nodes.iter().map(|node| self.count_in_same_zone(*node, nodes)).max().unwrap_or(0)
     }
 
-    /// The crowding of `nodes` with one more.
+    /// Returns the largest number of nodes in any single zone after adding `node` to `nodes`.
     #[must_use]
     pub fn crowding_with(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         self.crowding(nodes).max(self.count_in_same_zone(node, nodes) + 1)
     }
 
-    /// The least crowding that so many of these nodes can have; that of all, if there are fewer. Here and below, the nodes to
-    /// choose from are one for each host.
+    /// Returns the lowest crowding (largest number of replicas in any one zone) that can be achieved by choosing
+    /// `replicas` of `nodes`. If there are fewer nodes than that, returns the crowding of all of them.
+    ///
+    /// `nodes` must contain only one node per host.
     #[must_use]
     pub fn crowding_min(&self, nodes: &[NodeId], replicas: usize) -> usize {
         let sizes = self.sizes(nodes);
@@ -75,22 +79,26 @@ impl Zones {
         (0..replicas).find(fits).unwrap_or(replicas)
     }
 
-    /// Whether voters on these nodes keep their majority without any one zone.
+    /// Returns whether a Raft group with these voters keeps its quorum after losing any single zone.
     #[must_use]
     pub fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
         2 * self.crowding(voters) < voters.len()
     }
 
-    /// The most replicas that the meta shard should have on these nodes: three where three survive the loss of any zone
-    /// and more don't.
+    /// Returns the maximum number of replicas that the meta shard should have on `nodes`, given as one node per host.
+    /// That is three if three replicas would survive the loss of any zone but more would not, and `META_REPLICAS_MAX`
+    /// otherwise.
     #[must_use]
     pub fn meta_replicas_max(&self, nodes: &[NodeId]) -> usize {
         let survive = |replicas: usize| replicas <= nodes.len() && 2 * self.crowding_min(nodes, replicas) < replicas;
         if survive(3) && !survive(META_REPLICAS_MAX.min(nodes.len())) { 3 } else { META_REPLICAS_MAX }
     }
 
-    /// The number of replicas and the crowding that a shard on `voters` comes to by its next move between zones; `None`
-    /// if it can't lie better on `nodes`, or has enough replicas only as it is.
+    /// Returns the replica count and crowding (largest number of replicas in any one zone) that a shard on `voters`
+    /// would have after its next move between zones. `nodes` are the candidates, one per host.
+    ///
+    /// Returns `None` if the shard can't be spread any better on `nodes`, or if there are too few candidates for its
+    /// current replica count.
     #[must_use]
     pub fn next_improvement(&self, shard: ShardId, voters: &[NodeId], nodes: &[NodeId]) -> Option<(usize, usize)> {
         let crowding = self.crowding(voters);
@@ -108,7 +116,7 @@ impl Zones {
         self.first.get(&node).copied().unwrap_or(node)
     }
 
-    /// The number of these nodes in each zone, descending.
+    /// Returns the number of `nodes` in each zone, in descending order.
     fn sizes(&self, nodes: &[NodeId]) -> Vec<usize> {
         let mut sizes = BTreeMap::new();
         nodes.iter().for_each(|node| *sizes.entry(self.zone(*node)).or_insert(0) += 1);
@@ -118,23 +126,25 @@ impl Zones {
     }
 }
 
-/// The failures that a cluster can bear now, with the replicas that are live.
+/// How many failures a cluster can currently tolerate, given the replicas that are live.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tolerance {
-    /// Further nodes that may fail, whichever they are, before a shard loses its majority.
+    /// Number of additional nodes that can fail, in the worst case, without any shard losing its quorum.
     pub node_failures: usize,
-    /// The same for whole zones. A node without a zone counts as one.
+    /// Number of additional whole zones that can fail, in the worst case, without any shard losing its quorum. A node
+    /// without a zone counts as its own zone.
     pub zone_failures: usize,
-    /// Zones that have a name.
+    /// Number of named zones in the cluster.
     pub zones: usize,
-    /// Shards with fewer live replicas than they should have, the meta shard included.
+    /// Number of under-replicated shards, meaning those with fewer live replicas than they should have. Includes the
+    /// meta shard.
     pub shards_missing_replicas: usize,
 }
 
 impl Tolerance {
-    /// The tolerance of a cluster whose shards should have `replication` replicas. `is_live` says whether the replica
-    /// of a shard on a node takes part.
+    /// Computes the fault tolerance of a cluster whose shards should have `replication` replicas. `is_live` returns
+    /// whether a shard's replica on a given node is participating in its Raft group.
     #[must_use]
     pub fn new(map: &ShardMap, replication: usize, is_live: impl Fn(ShardId, NodeId) -> bool) -> Self {
         let zones = Zones::of_map(map);
@@ -147,7 +157,7 @@ impl Tolerance {
             let live: Vec<_> = row.nodes().into_iter().filter(|node| is_live(row.shard, *node)).collect();
             let spare = live.len().saturating_sub(row.replicas.len() / 2 + 1);
 
-            // The worst case loses the largest zones first, and `sizes` is in that order.
+            // In the worst case the largest zones fail first, which is the order that `sizes` returns.
             let mut lost = 0;
             let tolerated = zones.sizes(&live).into_iter().take_while(|size| {
                 lost += size;
@@ -156,7 +166,7 @@ impl Tolerance {
             zone_failures = lower(zone_failures, tolerated.count());
             node_failures = lower(node_failures, spare);
 
-            // Three replicas of the meta shard can be right in a cluster whose other shards have five.
+            // The meta shard may legitimately have three replicas in a cluster whose other shards have five.
             let wanted = if row.shard == META_SHARD { replication.min(3) } else { replication };
             shards_missing_replicas += usize::from(live.len() < wanted.max(row.replicas.len()));
         }

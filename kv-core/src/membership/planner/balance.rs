@@ -1,4 +1,4 @@
-//! Gives a node that joined, or takes replicas again, its share of the replicas.
+//! Rebalancing: gives a node its share of the replicas after it joins or becomes active again.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -9,12 +9,13 @@ use crate::model::{
     types::{META_SHARD, NodeId, ShardId},
 };
 
-/// The merits of a move, by their priority: the receiver's slice has the shard, the giver's load, few new partners, the
-/// leadership goes where it is wanted, and a low id.
+/// The ranking of a candidate replica move, where greater is better. In order of priority: the shard is in the
+/// receiver's slice of the ring, the donor has a high load, the move adds few new partners (nodes that share a shard),
+/// the leadership ends up where it is wanted, and the shard id is low.
 type Rank = ((bool, usize), Reverse<usize>, bool, Reverse<ShardId>);
 
 impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
-    /// Moves replicas to the nodes that are being filled, to the emptiest first.
+    /// Plans replica moves to the nodes in the `Filling` state, starting with the node that has the fewest replicas.
     pub(super) fn balance_replicas(&mut self) {
         let mut receivers = self.filling();
         while self.plans_left > 0 {
@@ -26,26 +27,28 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 Some((at, self.next_move(receiver, fits)?))
             });
             let Some((failed, (row, nodes))) = next else { return };
-            // The receivers before this one have found no move, and are not searched again in this call.
+            // No move was found for the receivers before this one, so don't search them again in this call.
             receivers.drain(..failed);
             self.plan(row, nodes);
         }
     }
 
-    /// Notes the nodes that have their share. One that lacks room for it waits.
+    /// Emits `MarkFilled` for each filling node that has received its share of the replicas. A node without enough free
+    /// space for its share remains in the `Filling` state.
     pub(super) fn record_filled(&mut self) {
         let map = self.context.map;
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
         let lacks_replicas = |row: &ShardRow| {
             self.is_only_copy(row) || row.replicas.len() < self.desired_replicas(row.shard, row.replicas.len())
         };
-        // A silent node may have kept shards from moving, so finding no move would not prove that a node has its share.
+        // An unreachable node may have blocked some moves, so finding no move wouldn't prove that a node has its share.
         let is_one_silent = self.active.iter().any(|node| !(self.context.is_reachable)(*node));
         if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
             return;
         }
         for node in self.filling() {
-            // The splits would multiply what is left over when a host's members divide its few shards.
+            // When a host's members divide a small number of shards, the division leaves a remainder, which the pending
+            // splits would multiply.
             let awaits_splits = self.splits_are_due() && self.partners.on_host_of(node.node).len() > 1;
             if !awaits_splits && self.next_move(node, |_| true).is_none() {
                 self.commands.push(ClusterCommand::MarkFilled { node: node.node });
@@ -53,12 +56,12 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
     }
 
-    /// Whether a shard has keys, and no change of it is under way or was just planned.
+    /// Returns whether a shard is a data shard (not the meta shard) with no move or split in progress or just planned.
     pub(super) fn is_free(&self, row: &ShardRow) -> bool {
         row.shard != META_SHARD && self.is_stable(row)
     }
 
-    /// The nodes that are being filled and answer.
+    /// Returns the reachable nodes that are in the `Filling` state, waiting for their share of the replicas.
     fn filling(&self) -> Vec<&'a NodeDescription> {
         let map = self.context.map;
         let is_filling =
@@ -66,7 +69,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         map.nodes.iter().filter(|node| is_filling(node.node)).collect()
     }
 
-    /// A shard that `fits`, with its next nodes, by which the receiver comes closer to its share.
+    /// Finds the best move that brings `receiver` closer to its share of the replicas, considering only shards that
+    /// satisfy `fits`. Returns the shard and its node list after the move.
     fn next_move(
         &self,
         receiver: &NodeDescription,
@@ -82,8 +86,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         let wants_to_lead = self.should_receive_leaders(receiver)
             && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
-        // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
-        // zone.
+        // A donor that leads no more shards than the receiver keeps its leaderships, since it may be the only other
+        // node in the zone.
         let takes_lead = |donor: NodeId| {
             let weight = map.node(donor).map_or(1, |known| known.weight as usize);
             wants_to_lead && self.loads[&donor].preferred * receiver.weight as usize > own.preferred * weight
@@ -95,13 +99,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             nodes
         };
 
-        // Balance must not undo the work of `spread`, or the two would move a replica back and forth.
+        // Rebalancing must not undo the work of `spread`, or the two would move a replica back and forth.
         let keeps_apart = |row: &ShardRow, nodes: &[NodeId]| {
             hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
 
         let can_move = |row: &ShardRow, donor: NodeId| {
-            // A silent replica goes first, or it would have to be replaced by a further move.
+            // Move an unreachable replica first, or another move would be needed to replace it.
             let is_in_turn = !(self.context.is_reachable)(donor) || self.reachable_replicas(row) == row.replicas.len();
             is_in_turn
                 && self.is_free(row)
@@ -115,7 +119,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             for (at, donor) in row.replicas.iter().map(|place| place.node).enumerate() {
                 let Some(load) = donors.get(&donor) else { continue };
                 let need = (self.partners.is_in_slice(row, receiver.node), *load);
-                // In a large cluster most replicas end here, before the checks that take time.
+                // In a large cluster most candidates are ruled out here, before the expensive checks.
                 if best.as_ref().is_some_and(|((most, ..), ..)| *most > need) {
                     continue;
                 }
@@ -136,7 +140,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             }
         }
 
-        // The shard that the receiver should get may be busy with a move on another host, and will soon be free.
+        // The shard that the receiver should get may be busy with a move on another host, and become available soon.
         let is_awaited = |row: &ShardRow| {
             let gives = |node: &NodeId| donors.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
@@ -146,13 +150,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         };
 
         let (((is_in_slice, _), ..), row, nodes) = best?;
-        // A shard outside the receiver's slice adds partners. So the receiver waits while a split or the end of a move
-        // may still bring it one inside.
+        // A shard outside the receiver's slice adds partners. So the receiver waits as long as a split or the
+        // completion of a move may still make a shard inside its slice available.
         (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
-    /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold
-    /// more than its share, which these then divide among themselves.
+    /// Returns the nodes that should give `receiver` a replica, with each node's load. A host with few members may have
+    /// to hold more than its share, in which case its members divide those replicas among themselves.
     fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
         let map = self.context.map;
         let own = self.loads[&receiver.node].replicas;
@@ -163,8 +167,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let lacks_on_host = lacks(on_host);
         let lacks_in_cluster = lacks(&self.active);
         let gives = |donor: &&NodeDescription| {
-            // The giver must have more than the receiver will have after the move, by weight. Otherwise the replica
-            // could move back.
+            // Adjusted for weight, the donor must have more replicas than the receiver will have after the move.
+            // Otherwise the replica could move back.
             let is_worth_it =
                 self.loads[&donor.node].replicas * receiver.weight as usize > (own + 1) * donor.weight.max(1) as usize;
             is_worth_it && if on_host.contains(&donor.node) { lacks_on_host } else { lacks_in_cluster }
@@ -172,7 +176,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         map.nodes.iter().filter(gives).map(|donor| (donor.node, self.load(donor.node))).collect()
     }
 
-    /// A node's part of a total that some nodes divide by weight.
+    /// Returns `node`'s share of `total` when it is divided by weight among the nodes in `among`.
     fn share(&self, node: &NodeDescription, among: &[NodeId], total: usize) -> usize {
         let weights = among.iter().filter_map(|node| self.context.map.node(*node)).map(|node| node.weight as usize);
         total * node.weight as usize / weights.sum::<usize>().max(1)

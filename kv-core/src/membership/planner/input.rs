@@ -1,4 +1,5 @@
-//! The facts that the planner needs besides the map: room on disks, sizes of shards, and long silence.
+//! The planner's inputs other than the shard map: free disk space, shard sizes, and nodes that have long been
+//! unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,47 +8,51 @@ use crate::model::{
     types::{NodeId, ShardId},
 };
 
-/// The size of a shard at a checkpoint.
+/// The size of a shard as of a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardSize {
-    /// Bytes of the users' entries.
+    /// Total size of the shard's user data in bytes.
     pub bytes: u64,
-    /// The arc that has all these entries; `None` while some may be left of a shard that was split off, or while a
-    /// split is not known to part them.
+    /// The hash ring arc that contains all the measured data. `None` means that the shard must not be split for its
+    /// size: the size may still include data of a shard that was split off, or it isn't known that a split would divide
+    /// the data.
     pub arc: Option<Arc>,
 }
 
-/// The report of one node.
+/// A node's report of its free disk space and shard sizes, sent to the meta shard's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Bytes of data for which its disk has room.
+    /// How many more bytes of data the node's disk can hold.
     pub usable_free_bytes: u64,
-    /// The shards that it leads.
+    /// The sizes of the shards that the node leads.
     pub shards: Vec<(ShardId, ShardSize)>,
 }
 
-/// The facts about all nodes and shards. By the default there is room for everything, and nothing is split.
+/// The cluster-wide measurements and settings that the planner needs in addition to the shard map. With the default
+/// value, disk space is unlimited and no shard is split.
 #[derive(Clone, Debug, Default)]
 pub struct PlannerInput {
-    /// Bytes of data for which a node has room; without an entry there is no limit.
+    /// How many more bytes of data each node can hold. A node without an entry has no limit.
     pub free_space: BTreeMap<NodeId, u64>,
-    /// Bytes of data in each shard, as far as they are known.
+    /// The data size of each shard in bytes, where known.
     pub bytes: BTreeMap<ShardId, u64>,
-    /// Shards that have been too large for a while.
+    /// The shards that have been above the split size for a while.
     pub oversized: BTreeSet<ShardId>,
-    /// Nodes that have been silent for long enough to be declared dead, whether or not a hold prevents that.
+    /// The nodes that have been unreachable for long enough to be declared dead, even if a `RepairHold` currently
+    /// prevents that.
     pub long_unreachable: BTreeSet<NodeId>,
-    /// An administrator has set the number of replicas, so a shard with more gives them up.
+    /// Whether shards with more replicas than the replication factor should drop the surplus. True if an administrator
+    /// set the replication factor explicitly.
     pub lowers_replicas: bool,
-    /// Shards are split until there are so many.
+    /// Minimum number of data shards. The planner splits shards until the cluster has this many.
     pub shards_min: usize,
-    /// No shard is split once there are so many.
+    /// Maximum number of data shards. The planner stops splitting once the cluster has this many.
     pub shards_max: usize,
-    /// The leaders are gathered on few nodes, not spread over all.
+    /// Whether leaders should be concentrated on a few nodes instead of spread across all nodes.
     pub gathers_leaders: bool,
-    /// The hash of the zone whose nodes should lead.
+    /// The hash of the name of the zone in which leaders should be placed, if one is configured.
     pub leader_zone: Option<u64>,
-    /// Shards whose preferred leader an operator has chosen.
+    /// The shards whose preferred leader was chosen by an operator, and which the planner must not reorder.
     pub operator_chosen_leaders: BTreeSet<ShardId>,
 }
 

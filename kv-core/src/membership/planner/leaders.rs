@@ -1,17 +1,17 @@
-//! Chooses the preferred leaders of the shards. Only the order of a shard's replicas changes, so no data moves.
+//! Chooses each shard's preferred leader. This only changes the order of a shard's replicas, so no data moves.
 //!
-//! - By default the leaders are *spread*: every node prefers its share of the shards, by weight.
-//! - If they are *gathered*, each shard prefers its node of the highest rank. Shards on the same nodes then have one
-//!   leader, whose messages and syncs they share.
-//! - In both modes a shard prefers a node of the leader zone, if it has a replica there.
-//! - A leader that an operator has chosen stays.
+//! - By default, leaders are *spread*: every node is the preferred leader for its share of the shards, by weight.
+//! - If leaders are *gathered*, each shard prefers its highest-ranked node. Shards on the same nodes then have the same
+//!   leader, and share its messages and fsyncs.
+//! - In both modes, a shard prefers a node in the leader zone if it has a replica there.
+//! - A leader chosen by an operator is left alone.
 //!
-//! At most eight preferred leaders change in a second, and never that of the meta shard. Leaders do not follow the
-//! load, since the load would move with them. A leader that is chosen during a move or split of its shard does not
-//! last.
+//! At most eight preferred leaders change per second, and the meta shard's is never changed here. Leaders are not
+//! placed by request load, since the load would move with them. A leader that is chosen while its shard is being moved
+//! or split does not stay in effect.
 //!
-//! Invariant: the changes come to an end. Leaders enter the leader zone and never leave it, ranks are fixed, and a
-//! spread leader moves only from a node that has at least two more, by weight.
+//! Invariant: the changes terminate. Leaders enter the leader zone but never leave it, ranks are fixed, and spreading
+//! only takes a leader from a node that has at least two more than the receiver, adjusted for weight.
 
 use std::cmp::Reverse;
 
@@ -26,7 +26,7 @@ use crate::model::{
 };
 
 impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
-    /// Plans other preferred leaders for some of the shards that need them.
+    /// Plans preferred leader changes for the shards that need one, up to `PLANS_MAX` commands.
     pub(super) fn balance_leaders(&mut self) {
         while self.commands.len() < PLANS_MAX
             && let Some((row, leader)) = self.next_leader()
@@ -36,13 +36,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
     }
 
-    /// Whether a node should get leaderships along with the replicas that move to it.
+    /// Returns whether a node should also become the preferred leader of some of the shards whose replicas move to it.
     pub(super) fn should_receive_leaders(&self, node: &NodeDescription) -> bool {
         let input = self.context.planner_input;
         !input.gathers_leaders && (input.leader_zone.is_none() || self.is_in_leader_zone(node))
     }
 
-    /// A shard that should prefer another node, and that node.
+    /// Finds a shard whose preferred leader should change, and returns it with the new leader.
     fn next_leader(&self) -> Option<(&'a ShardRow, NodeId)> {
         if self.context.planner_input.gathers_leaders {
             return self.next_gathered();
@@ -50,13 +50,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         self.next_into_zone().or_else(|| self.next_spread())
     }
 
-    /// The shards whose preferred leader the planner may change now.
+    /// Returns the shards whose preferred leader the planner is currently allowed to change.
     fn reorderable_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
         let PlannerContext { map, planner_input, .. } = self.context;
         map.shards.iter().filter(|row| !planner_input.operator_chosen_leaders.contains(&row.shard) && self.is_free(row))
     }
 
-    /// The nodes of a shard that take replicas.
+    /// Returns the candidates for a shard's preferred leader: those of its nodes that are active or filling.
     fn candidates(&self, row: &'a ShardRow) -> impl Iterator<Item = &'a NodeDescription> {
         let map = self.context.map;
         let nodes = row.replicas.iter().filter_map(|place| map.node(place.node));
@@ -68,13 +68,14 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node.node)))
     }
 
-    /// A shard that does not prefer its node of the highest rank.
+    /// Finds a shard whose preferred leader is not its highest-ranked node, and returns it with that node. Used when
+    /// leaders are gathered on a few nodes.
     fn next_gathered(&self) -> Option<(&'a ShardRow, NodeId)> {
-        // The hash scatters the leading members over the hosts.
+        // Breaking ties by hash scatters the leading members across the hosts.
         let rank =
             |node: &&NodeDescription| (self.is_in_leader_zone(node), node.weight, xxh3_64(&node.node.0.to_le_bytes()));
 
-        // A silent node keeps its rank. Otherwise each restart would reorder all of its shards twice.
+        // An unreachable node keeps its rank. Otherwise every restart would reorder all of its shards twice.
         self.reorderable_rows().find_map(|row| {
             let highest = self.candidates(row).max_by_key(rank)?.node;
             let is_due = row.preferred_leader() != Some(highest) && (self.context.is_reachable)(highest);
@@ -82,7 +83,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         })
     }
 
-    /// A shard that prefers a node outside the leader zone, although it has one inside.
+    /// Finds a shard whose preferred leader is outside the leader zone although it has a replica inside, and returns it
+    /// with the least loaded reachable node in that zone.
     fn next_into_zone(&self) -> Option<(&'a ShardRow, NodeId)> {
         self.context.planner_input.leader_zone?;
 
@@ -95,20 +97,23 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         })
     }
 
-    /// A shard of the node that prefers most, among those for which another node prefers two fewer.
+    /// Finds a leadership move that evens out the preferred leaders, and returns the shard with its new leader. The new
+    /// leader must lead at least two fewer shards than the current one, adjusted for weight. The node that leads the
+    /// most shards gives one up first.
     fn next_spread(&self) -> Option<(&'a ShardRow, NodeId)> {
         let map = self.context.map;
         let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;
 
-        // Below this level no mark protects an operator's choice, so only nodes that are being filled get leaders.
+        // Below this level, an operator's choice of leader isn't recorded and could be overridden, so only filling
+        // nodes receive leaders.
         let evens_all = map.members.level >= Level::LEADER_PLACEMENT && !map.members.awaits_acceptance;
         let receives = move |node: &NodeDescription| {
             (evens_all || map.members.standing(node.node) == Standing::Filling)
                 && (self.context.is_reachable)(node.node)
         };
 
-        // The giver must lead more than the receiver will afterwards, and no leader leaves the leader zone. Otherwise
-        // the changes might never end.
+        // The donor must lead more shards than the receiver will afterwards, and no leader may leave the leader zone.
+        // Otherwise the changes might never terminate.
         let is_worth_it = move |giver: &NodeDescription, receiver: &NodeDescription| {
             preferred(giver) * receiver.weight as usize > (preferred(receiver) + 1) * giver.weight as usize
                 && (self.is_in_leader_zone(receiver) || !self.is_in_leader_zone(giver))

@@ -1,33 +1,35 @@
-//! Plans the replicas of shards when nodes join, drain, leave or die.
+//! Plans replica placement as nodes join, drain, leave or die.
 //!
-//! The leader of the meta shard asks for the next commands every second ([`next_commands`]), a pure function of the map,
-//! of which nodes answer, and of their reports ([`PlannerInput`]). So a new leader goes on where the last one was.
+//! The meta shard's leader calls [`next_commands`] every second. It is a pure function of the shard map, node
+//! reachability and the nodes' reports ([`PlannerInput`]), so a new leader continues where the previous one left off.
 //!
-//! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before
-//!   the old one goes.
-//! - A shard with fewer replicas than it should have gets more, once there are nodes for them. The number goes from one
-//!   to three to five, since an even number bears no more failures than the odd one below it.
-//! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas, by weight.
-//!   Nothing moves between other nodes. So the replicas stay where a person moves them.
-//!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
-//! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never
-//!   raises it, and a shard that could be less crowded is moved, also if a person has placed it.
-//! - A host has at most one replica of a shard, so their number follows from that of the hosts.
-//! - The preferred [`leaders`] are spread evenly, or placed as the settings say.
-//! - Nodes keep few [`partners`].
-//! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
-//! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
-//! - A leaving node that holds nothing any more is removed.
+//! - A replica on a draining, leaving or dead node is replaced by a *successor* on another node. The new replica is
+//!   added before the old one is removed.
+//! - An under-replicated shard gets more replicas once there are nodes for them. The count goes from one to three to
+//!   five, since an even count tolerates no more failures than the odd count below it.
+//! - A node that joined, or was drained and is active again, gets its share of the replicas by weight. Nothing moves
+//!   between the other nodes, so replicas stay where an operator put them. A shard that has a single replica but should
+//!   have more is not rebalanced until it gets them, since moving its only copy would gain nothing.
+//! - Zone diversity takes priority over balance ([`zones`]). A shard's *crowding* is the largest number of its replicas
+//!   in any one zone. A successor is chosen to keep crowding as low as possible, and rebalancing never raises it. A
+//!   shard that could be less crowded is moved, even if an operator placed it.
+//! - A host holds at most one replica of a shard, so the number of hosts limits the number of replicas.
+//! - The preferred [`leaders`] are spread evenly, or placed according to the settings.
+//! - Each node shares shards with only a few [`partners`].
+//! - A shard is split if it is too large, or if there are too few shards for the number of nodes ([`splits`]).
+//! - A replica is only placed on a node with enough free space. The meta shard is small, and is exempt from this check.
+//! - A leaving node is removed once it holds no replicas.
 //!
-//! The meta shard comes before all others, then shards with the fewest replicas on nodes that answer.
+//! The meta shard is handled first, followed by the shards with the fewest reachable replicas.
 //!
-//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Setting `replication` does. So does
-//! the removal of a node, if there is no other node for its replicas: then four become three. Two stay two, since a single copy would be
-//! worse. The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node
-//! that drains, as long as it bears as many failures as the other shards.
+//! Invariant: the planner never lowers the number of a shard's reachable replicas on its own. Setting `replication` can
+//! lower it. So can removing a node if no other node can take its replicas: four replicas then become three, but two
+//! remain two, since a single copy would be worse. The only exception is the meta shard. It shrinks to three replicas
+//! if only three would survive the loss of a zone, and it shrinks to let a node drain as long as it still tolerates as
+//! many failures as the other shards.
 //!
-//! Invariant: the commands come to an end. A replica is moved for balance only if the node that gets it has at least
-//! two fewer, by weight, than the one that gives it.
+//! Invariant: the sequence of commands terminates. Rebalancing only moves a replica if the receiver has at least two
+//! fewer replicas than the donor, adjusted for weight.
 
 mod balance;
 mod input;
@@ -49,49 +51,51 @@ use crate::{
     },
 };
 
-/// New replicas that one node is sent at a time.
+/// Maximum number of new replicas being transferred to one node concurrently.
 const INCOMING_MAX: usize = 2;
-/// Plans that are begun at once. As many are carried out at a time, or one for each node of a larger cluster.
+/// Maximum number of plans started in one planning round. It is also the limit on plans in progress, except that a
+/// larger cluster may run one plan per active node.
 const PLANS_MAX: usize = 8;
 
-/// All that the commands follow from.
+/// All the inputs from which the planner derives its commands.
 pub struct PlannerContext<'a, F> {
-    /// The map.
+    /// The current shard map.
     pub map: &'a ShardMap,
-    /// The number of replicas that a shard should have.
+    /// The replication factor: the number of replicas that each data shard should have.
     pub replication: usize,
-    /// Whether a node answers.
+    /// Returns whether a given node is currently reachable.
     pub is_reachable: F,
-    /// Room, sizes and silence.
+    /// Free disk space, shard sizes, long-unreachable nodes and the placement settings.
     pub planner_input: &'a PlannerInput,
 }
 
-/// Loads of a node, with all plans carried out.
+/// The load that a node will have once all pending plans have been carried out.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     replicas: usize,
     preferred: usize,
-    /// Replicas that it is being sent.
+    /// Number of new replicas being transferred to the node.
     incoming: usize,
-    /// Bytes of these replicas.
+    /// Total size in bytes of the new replicas being transferred to the node.
     incoming_bytes: u64,
 }
 
 struct Planner<'a, F> {
     context: &'a PlannerContext<'a, F>,
     loads: BTreeMap<NodeId, Load>,
-    /// Nodes that take replicas.
+    /// The nodes that accept new replicas: those in the `Active` or `Filling` state.
     active: Vec<NodeId>,
-    /// Their hosts.
+    /// The hosts that run at least one node that accepts new replicas.
     active_hosts: Vec<NodeId>,
     zones: Zones,
     partners: Partners<'a>,
     commands: Vec<ClusterCommand>,
-    /// Plans that may still be begun.
+    /// Number of plans that may still be started in this planning round.
     plans_left: usize,
 }
 
-/// The next commands, none of which depends on another.
+/// Computes the next batch of cluster commands for the meta shard's leader to propose. The commands are independent of
+/// each other.
 pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> Vec<ClusterCommand> {
     let map = context.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
@@ -103,7 +107,7 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> 
     let partners = Partners::new(map, &active);
     let mut planner = Planner { context, loads, active, active_hosts, zones, partners, commands, plans_left: 0 };
 
-    // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
+    // A shard without a quorum can't carry out its plan, possibly ever, so its plan must not block the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reachable_replicas(row) > row.replicas.len()).count();
     planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(going_on).min(PLANS_MAX);
@@ -111,7 +115,8 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> 
     planner.repair();
     planner.spread();
 
-    // These stages wait until no earlier one has a command, since the commands must not depend on each other.
+    // Each of these stages only runs if no earlier stage produced a command, since the commands must be independent of
+    // each other.
     for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::record_filled] {
         if planner.commands.is_empty() {
             stage(&mut planner);
@@ -120,8 +125,10 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(context: &PlannerContext<'_, F>) -> 
     planner.commands
 }
 
-/// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
-/// member it hears of nothing. The first member of a host waits for the others.
+/// Returns the commands that remove leaving nodes that no longer hold any replicas.
+///
+/// A reachable node must first delete its former replicas, because it receives no more updates once it is not a member.
+/// A host's first member is only removed after the host's other members.
 fn removals(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
     let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
@@ -133,7 +140,7 @@ fn removals(map: &ShardMap, is_reachable: impl Fn(NodeId) -> bool) -> Vec<Cluste
     alone.map(|node| ClusterCommand::SetMemberState { node, member_state: Standing::Removed }).collect()
 }
 
-/// The loads of all nodes once all plans are carried out.
+/// Computes the load that each node will have once all pending plans have been carried out.
 fn loads(map: &ShardMap, planner_input: &PlannerInput) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = map.nodes.iter().map(|node| (node.node, Load::default())).collect();
     for row in &map.shards {
@@ -155,7 +162,8 @@ fn loads(map: &ShardMap, planner_input: &PlannerInput) -> BTreeMap<NodeId, Load>
 }
 
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
-    /// Plans the shards whose replicas must leave their nodes, or that have too few.
+    /// Plans new replicas for the shards that are under-replicated, or have replicas on draining, leaving or dead
+    /// nodes.
     fn repair(&mut self) {
         let map = self.context.map;
         let is_well = |row: &ShardRow| {
@@ -168,38 +176,40 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let mut rows: Vec<_> =
             map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
         // The meta shard goes first, since every other repair depends on it. Then come the shards that are closest to
-        // losing their majority.
+        // losing their quorum.
         rows.sort_by_key(|row| (row.shard != META_SHARD, self.reachable_replicas(row), row.shard));
 
         for row in rows {
-            // The search for successors takes long in a large cluster.
+            // Skip the search for successors, which is expensive in a large cluster.
             if self.plans_left == 0 && row.shard != META_SHARD && !map.members.plans.contains_key(&row.shard) {
                 continue;
             }
             let Some(nodes) = self.without_lost_nodes(row).or_else(|| self.nodes_for(row)) else { continue };
-            // Another order of the same nodes moves no data, so `plans_left` does not limit it. Nor does it limit the
-            // meta shard.
+            // Reordering the same nodes moves no data, so it is exempt from `plans_left`. So is the meta shard.
             if is_reordering_only(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
                 self.plan(row, nodes);
             }
         }
     }
 
-    /// The number of a shard's replicas on nodes that answer.
+    /// Returns how many of a shard's replicas are on reachable nodes.
     fn reachable_replicas(&self, row: &ShardRow) -> usize {
         row.replicas.iter().filter(|place| (self.context.is_reachable)(place.node)).count()
     }
 
-    /// Whether a node has room for so many bytes, besides the replicas that its host is being sent.
+    /// Returns whether a node has free space for `bytes` more, in addition to the replicas already being transferred to
+    /// its host.
     fn has_free_space(&self, node: NodeId, bytes: u64) -> bool {
         let free_space = self.context.planner_input.free_space.get(&node);
         let incoming = self.partners.on_host_of(node).iter().map(|member| self.loads[member].incoming_bytes);
         free_space.is_none_or(|free_space| *free_space > incoming.fold(bytes, u64::saturating_add))
     }
 
-    /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and
-    /// three of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends
-    /// on it.
+    /// Returns a shard's node list without its lost nodes, if dropping them improves fault tolerance. For example,
+    /// three live replicas out of five tolerate no further failure, while three out of three tolerate one.
+    ///
+    /// The meta shard drops a long-unreachable node without waiting for it to be declared dead, since every repair
+    /// depends on the meta shard.
     fn without_lost_nodes(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let PlannerContext { map, is_reachable, planner_input, .. } = self.context;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
@@ -214,7 +224,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (tolerates_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
     }
 
-    /// The nodes that a shard should have its replicas on, if something is to change.
+    /// Returns the nodes on which a shard should have its replicas, or `None` if nothing should or can change right
+    /// now.
     fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let members = &self.context.map.members;
         let plan = members.plans.get(&row.shard);
@@ -222,33 +233,34 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let planned: Vec<NodeId> =
             plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
 
-        // Without a majority the group can't change its replicas.
+        // Without a quorum, the Raft group can't change its membership.
         if 2 * self.reachable_replicas(row) <= present.len() {
             return None;
         }
 
         let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
-        // A dead node that answers again keeps the replicas that it still has.
+        // A dead node that becomes reachable again keeps the replicas it still has.
         let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.context.is_reachable)(*node);
 
-        // A plan goes on unless it names a node that is to give up its replicas.
+        // An existing plan continues unless it includes a node that has to give up its replicas.
         if plan.is_some() && planned.iter().all(|node| is_good(node) || is_back(node)) {
             return None;
         }
 
-        // The group may have come further with its plan than the row shows.
+        // The Raft group may be further along in its plan than the map row shows.
         let further = present.iter().filter(|node| !planned.contains(node));
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
         let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
             known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
-        // During a move within a host both of its members are in the list. The planned one comes first, and stays.
+        // During a move within a host, both the source and the target member are in the list. The planned member comes
+        // first, and is kept.
         let mut hosts = BTreeSet::new();
         nodes.retain(|node| hosts.insert(members.hosts.of(*node)));
 
         let mut before = present.len().max(planned.len());
         if row.shard != META_SHARD && self.context.planner_input.lowers_replicas && before > self.context.replication {
             before = self.context.replication;
-            // The preferred leader stays, and the fullest nodes give their replicas up.
+            // Keep the preferred leader, and drop the replicas on the most loaded nodes.
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
 
@@ -260,8 +272,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             nodes.push(node);
         }
 
-        // If no other node can take its replica, a draining node keeps it where the shard would otherwise bear fewer
-        // failures. A node that is dead or leaves gives it up in any case.
+        // If no other node can take over, a draining node keeps its replica when dropping it would reduce the shard's
+        // fault tolerance. A dead or leaving node never keeps its replica.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
         while (nodes.len() < before.min(2) || tolerated_failures(nodes.len()) < to_tolerate)
             && let Some(node) = kept.find(|node| !members.hosts.shares(**node, &nodes))
@@ -269,8 +281,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             nodes.push(*node);
         }
 
-        // An active node that is silent, receives enough already or lacks room may take a replica soon, so the shard
-        // waits for it. A node that has yet to give up a replica of this shard does not count.
+        // An active node that is unreachable, busy receiving other replicas or short of space may be able to take a
+        // replica soon, so wait for it. A node that still has to give up a replica of this shard doesn't count.
         let leftovers = self.leftovers(row.shard);
         let is_place_to_come = |nodes: &[NodeId]| {
             self.active.iter().any(|node| !members.hosts.shares(*node, nodes) && !leftovers.contains(node))
@@ -279,19 +291,19 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return None;
         }
 
-        // Only an operator's removal of a node may leave the shard bearing fewer failures.
+        // Only an operator removing a node may reduce the shard's fault tolerance.
         let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
         if tolerated_failures(nodes.len()) < to_tolerate && !is_removal {
             return None;
         }
 
-        // An even number of replicas bears no more failures than the odd number below it.
+        // An even number of replicas tolerates no more failures than the odd number below it.
         if nodes.len() > 2 && nodes.len().is_multiple_of(2) && nodes.len() != present.len() && nodes.len() != wanted {
             let odd = nodes.len() - 1;
             self.shrink(&mut nodes, odd);
         }
 
-        // The meta shard does not grow into one zone while the nodes of another are silent.
+        // Don't let the meta shard grow within one zone while the nodes of another zone are unreachable.
         let loses_a_zone = self.zones.survives_zone_loss(&present) && !self.zones.survives_zone_loss(&nodes);
         if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
             return None;
@@ -299,11 +311,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures
-    /// that it must still bear, unless a person removes them.
+    /// Returns how many replicas a shard should have once the `going` nodes are gone, and how many failures it must
+    /// still tolerate unless an operator is removing those nodes. `before` is the shard's current replica count.
     fn replica_target(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
-            // A shard with more replicas than it should have keeps all that let it bear more failures.
+            // A shard with more replicas than the replication factor keeps those that add to its fault tolerance.
             return (
                 self.desired_replicas(shard, before).max(2 * tolerated_failures(before) + 1),
                 tolerated_failures(before),
@@ -318,21 +330,22 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (wanted, tolerated_failures(before.min(enough)))
     }
 
-    /// Whether a shard has a single replica, and should have more once there are nodes for them.
+    /// Returns whether a data shard has a single replica although the replication factor calls for more.
     fn is_only_copy(&self, row: &ShardRow) -> bool {
         row.shard != META_SHARD && row.replicas.len() == 1 && self.context.replication > 1
     }
 
-    /// Nodes whose replicas of the shard are not in its plan.
+    /// Returns the nodes that may still hold a replica of the shard that its current plan is going to remove.
     fn leftovers(&self, shard: ShardId) -> Vec<NodeId> {
         let plan = self.context.map.members.plans.get(&shard);
         plan.into_iter().flat_map(|plan| &plan.others).map(|place| place.node).collect()
     }
 
-    /// The number of replicas that a shard should have, which has so many now.
+    /// Returns how many replicas a shard should have, given that it currently has `present` replicas.
     fn desired_replicas(&self, shard: ShardId, present: usize) -> usize {
         let most = if shard == META_SHARD {
-            // It gives up replicas for the sake of zones only while all of them answer.
+            // Don't shrink the meta shard here. It only drops replicas for zone diversity while all of them are
+            // reachable.
             self.zones.meta_replicas_max(&self.active_hosts).max(present).min(META_REPLICAS_MAX)
         } else {
             self.context.replication
@@ -342,8 +355,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
     }
 
-    /// The node for a further replica: one that keeps the crowding lowest, then one whose slice has the shard, then
-    /// the one with the least load.
+    /// Chooses the node for an additional replica of a shard that already has replicas on `nodes`. Prefers the node
+    /// that keeps the fewest replicas in one zone, then a node whose ring slice contains the shard, then the least
+    /// loaded node.
+    ///
+    /// Returns `None` if there is no candidate, or if the best candidate is already receiving the maximum number of
+    /// replicas.
     fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
         let map = self.context.map;
         let leftovers = self.leftovers(row.shard);
@@ -366,13 +383,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         best.filter(|node| !is_busy(node)).map(|node| node.node)
     }
 
-    /// A node's replicas by its weight, in thousandths.
+    /// Returns a node's replica count divided by its weight, scaled by 1,000.
     fn load(&self, node: NodeId) -> usize {
         let weight = self.context.map.node(node).map_or(1, |known| known.weight.max(1));
         self.loads[&node].replicas * 1_000 / weight as usize
     }
 
-    /// Whether no change of a shard is under way or was just planned.
+    /// Returns whether a shard has no move or split in progress, and no plan from the current planning round.
     fn is_stable(&self, row: &ShardRow) -> bool {
         let members = &self.context.map.members;
         let is_planned =
@@ -382,7 +399,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             && !self.commands.iter().any(is_planned)
     }
 
-    /// Adds a plan to the commands, and counts it.
+    /// Emits a `Plan` command that places a shard on `nodes`, and updates the node loads and the remaining plan budget.
     fn plan(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
         debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
         debug_assert!(self.context.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
@@ -390,8 +407,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         self.partners.record_plan(row, &nodes);
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_reordering_only(row, &nodes)));
 
-        // The loads count the plan at once, so that the next choice of this call does not pick the same node for being
-        // empty.
+        // Update the loads immediately, so that the next choice in this round doesn't pick the same node because it
+        // still looks empty.
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;
@@ -416,12 +433,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 }
 
-/// The number of failures that so many replicas bear.
+/// Returns how many failures a Raft group with `replicas` voters tolerates.
 fn tolerated_failures(replicas: usize) -> usize {
     replicas.saturating_sub(1) / 2
 }
 
-/// Whether these are the nodes that the shard has, so that only its preferred leader changes.
+/// Returns whether `nodes` are exactly the shard's current nodes, so that a plan for them can only change the preferred
+/// leader.
 pub(crate) fn is_reordering_only(row: &ShardRow, nodes: &[NodeId]) -> bool {
     nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
 }

@@ -1,12 +1,12 @@
-//! Keeps the *partners* of each node few: the nodes with which it shares a shard. A turn sends one message to each partner,
-//! so fewer of them mean larger batches.
+//! Minimizes the number of each node's *partners*, the nodes with which it shares a shard. Each event loop turn sends
+//! one message per partner, so fewer partners mean larger batches.
 //!
-//! Among equal moves the planner takes the one that adds the fewest pairs of partners. But several
-//! hosts can fill their members at once, and each chooses before it sees the choices of the others. So the members of a host
-//! divide the ring into *slices*, and each prefers the shards of its own. The second members of all hosts then meet
-//! only each other.
+//! Among otherwise equal moves, the planner picks the one that adds the fewest partner pairs. That is not enough when
+//! several hosts fill their members concurrently, because each choice is made before the others are visible. So the
+//! members of a host divide the hash ring into *slices*, and each member prefers the shards in its own slice. The
+//! second members of all hosts, for example, then only share shards with each other.
 //!
-//! No replica moves only to lower the number of partners.
+//! A replica is never moved just to reduce the number of partners.
 
 use std::{
     cell::OnceCell,
@@ -20,9 +20,11 @@ use crate::model::{
 
 pub(super) struct Partners<'a> {
     map: &'a ShardMap,
-    /// The members of each host that take replicas, in the order of their ports: a replacement keeps the slice.
+    /// For each host, the members that accept replicas. They are ordered by port, so that a replacement member inherits
+    /// its predecessor's slice of the hash ring.
     members: BTreeMap<NodeId, Vec<NodeId>>,
-    /// With all plans carried out, in both directions. A cluster at rest never needs them.
+    /// All pairs of nodes that will share a shard once the pending plans are carried out, stored in both directions.
+    /// Computed lazily, since a cluster in a steady state never needs them.
     pairs: OnceCell<BTreeSet<(NodeId, NodeId)>>,
 }
 
@@ -36,19 +38,20 @@ impl<'a> Partners<'a> {
         Self { map, members, pairs: OnceCell::new() }
     }
 
-    /// The members that take replicas on the host of a node.
+    /// Returns the members on `node`'s host that accept replicas.
     pub(super) fn on_host_of(&self, node: NodeId) -> &[NodeId] {
         self.members.get(&self.map.members.hosts.of(node)).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the middle of a shard's arc is in the slice of a node. The meta shard is in the first.
+    /// Returns whether the midpoint of a shard's arc falls in `node`'s slice of the hash ring. The meta shard counts as
+    /// part of the first slice.
     pub(super) fn is_in_slice(&self, row: &ShardRow, node: NodeId) -> bool {
         let members = self.on_host_of(node);
         let middle = row.arc.map_or(0, |arc| arc.first.0.midpoint(arc.last.0));
         members.get(((u128::from(middle) * members.len() as u128) >> 64) as usize) == Some(&node)
     }
 
-    /// How many of the others would be new partners of a node.
+    /// Returns how many of `others` don't share a shard with `node` yet.
     pub(super) fn count_new_partners(&self, node: NodeId, others: &[NodeId]) -> usize {
         let pairs = self.pairs.get_or_init(|| {
             let mut pairs = BTreeSet::new();
@@ -61,7 +64,7 @@ impl<'a> Partners<'a> {
         others.iter().filter(|other| **other != node && !pairs.contains(&(node, **other))).count()
     }
 
-    /// Notes the nodes of a new plan.
+    /// Records that the nodes of a new plan will share a shard.
     pub(super) fn record_plan(&mut self, row: &ShardRow, nodes: &[NodeId]) {
         if let Some(pairs) = self.pairs.get_mut().filter(|_| row.shard != META_SHARD) {
             pairs.extend(pairs_of(nodes.iter().copied()));

@@ -1,13 +1,13 @@
-//! Moves replicas between zones, so that a shard survives the loss of one wherever the nodes allow that.
+//! Moves replicas between zones, so that each shard survives the loss of a zone wherever the nodes allow it.
 //!
-//! The replicas of a drained or dead zone go to the other zones, and return when that zone does. A lower `replication`
-//! first deletes the replicas on silent nodes and in crowded zones.
+//! The replicas in a drained or dead zone move to the other zones, and move back when the zone returns. Lowering
+//! `replication` first removes the replicas on unreachable nodes and in crowded zones.
 //!
-//! The meta shard follows zones too. With nodes in the zones a, a, b, b, c it uses all five nodes. With a, a, a, b, c
-//! it uses one node of each zone.
+//! The meta shard is zone-aware too. With nodes in zones a, a, b, b, c it uses all five nodes. With a, a, a, b, c it
+//! uses one node from each zone.
 //!
-//! Invariant: a replica is moved here only if that lowers its shard's crowding, and balance never raises that. So these
-//! moves end too.
+//! Invariant: this module only moves a replica if that lowers its shard's crowding (the largest number of its replicas
+//! in any one zone), and rebalancing never raises crowding. So these moves terminate too.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -19,17 +19,17 @@ use crate::model::{
 };
 
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
-    /// Plans the shards that could lie better in the zones.
+    /// Plans moves for the shards whose replicas could be spread better across zones.
     pub(super) fn spread(&mut self) {
         let map = self.context.map;
-        // An older build that came to lead would give the meta shard five replicas again.
+        // If an older build became the leader, it would grow the meta shard back to five replicas.
         if map.members.level < Level::ZONE_PLACEMENT
             || map.members.awaits_acceptance
             || self.zones.named_zone_count() == 0
         {
             return;
         }
-        // Finding an aim means counting all hosts by zone. Most shards have the same aim, so it is cached.
+        // Computing a target requires counting all hosts by zone. Most shards have the same target, so it is cached.
         let mut aims = BTreeMap::new();
         for row in &map.shards {
             let present = row.nodes();
@@ -44,14 +44,15 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         }
     }
 
-    /// The nodes on which a shard is less crowded, if it can go there now.
+    /// Returns a node list that gives a shard `replicas` replicas with at most `crowding` in any one zone, or `None` if
+    /// the shard can't move there right now.
     fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
         let present = row.nodes();
         let is_eligible = |node: &NodeId| self.active.contains(node) && (self.context.is_reachable)(*node);
         if !self.is_stable(row) || !present.iter().all(is_eligible) {
             return None;
         }
-        // In a crowded zone the nodes with the most load give their replicas up.
+        // In a crowded zone, the most loaded nodes give up their replicas.
         let mut by_load = present.clone();
         let mut nodes = Vec::new();
         by_load.sort_by_key(|node| self.load(*node));
@@ -61,7 +62,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             }
         }
 
-        // The nodes that stay get their old order back, so that the preferred leader does not change without need.
+        // Restore the original order of the remaining nodes, so that the preferred leader doesn't change needlessly.
         nodes.sort_by_key(|node| present.iter().position(|other| other == node));
         while nodes.len() < replicas {
             nodes.push(self.successor(row, &nodes)?);
@@ -70,8 +71,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (self.zones.crowding(&nodes) <= crowding).then_some(nodes)
     }
 
-    /// Leaves so many of a shard's nodes. The silent ones go first, then those of the most crowded zones, then the
-    /// last.
+    /// Shrinks a shard's node list to `replicas` nodes. Removes unreachable nodes first, then nodes in the most crowded
+    /// zones, then nodes from the end of the list.
     pub(super) fn shrink(&self, nodes: &mut Vec<NodeId>, replicas: usize) {
         while nodes.len() > replicas {
             let rank = |at: &usize| {

@@ -1,24 +1,25 @@
-//! The requests of a backup to the nodes, and their answers.
+//! The requests that a backup sends to the nodes, and their responses.
 //!
-//! A backup is one checkpoint of each shard. Their marks form a *cut*. A step begins when all shards have answered the
-//! one before.
+//! A backup consists of one checkpoint per shard. Each checkpoint is taken at a log entry called a *mark*, and together
+//! the marks form a *cut*. Each step starts once all shards have responded to the previous step.
 //!
-//! | step | to | from level 5 on | below |
+//! | step | sent to | from level 5 | below level 5 |
 //! |---|---|---|---|
-//! | `Prepare` | each replica; the leader accepts | It proposes no marks or splits of its own, and waits for its last checkpoint. | The same. |
-//! | `Hold` | the leader | The meta shard's leader runs a cut as for a [snapshot](crate::snapshot), which appends all marks. | It proposes nothing more, and waits until it has applied its log. |
-//! | `Mark` | the leader | It waits until it has applied its mark. | It proposes the mark first. |
-//! | `Prove` | the leader | It waits until its hold and its leadership are proven. | It checks that it still holds, ends the hold, and proves that it still leads. |
-//! | `Offer` | each replica | It waits until the mark's checkpoint is confirmed, and keeps its files. | The same. |
+//! | `Prepare` | each replica; the leader accepts | The leader stops proposing its own marks and splits, and waits for its last checkpoint. | Same. |
+//! | `Hold` | the leader | The meta shard's leader runs a cut as for a [snapshot](crate::snapshot), which appends all marks. | The leader stops proposing, and waits until it has applied its log. |
+//! | `Mark` | the leader | The leader waits until it has applied its mark. | The leader proposes the mark first. |
+//! | `Prove` | the leader | The leader waits until its hold and its leadership are confirmed. | The leader checks that the hold is still in effect, releases it, and confirms its leadership. |
+//! | `Offer` | each replica | The replica waits until the mark's checkpoint is confirmed, and retains its files. | Same. |
 //!
-//! From level 5 on the marks are one moment. Below it, leaders of older releases hold back only `Decide` and `Forget`.
-//! That still tears no transaction: each lock of a committed one was granted before the first mark, and in the backup
-//! it is either finished, or still on the list of its primary shard.
+//! From level 5, the marks represent a single point in time. Below level 5, leaders running older releases only hold
+//! back `Decide` and `Forget`. That still can't tear a transaction: every lock of a committed transaction was granted
+//! before the first mark, and in the backup it is either finished or still on its primary shard's commit list.
 //!
-//! No step has a fixed time. A replica that still waits for a checkpoint says so, and gets the same step again, while `Renew`
-//! keeps the cut alive at the others. The caller measures its way to the leaders, and asks for a hold that fits it.
+//! No step has a fixed time limit. A replica that is still waiting for a checkpoint responds with `Pending` and is sent
+//! the same step again, while `Renew` keeps the cut alive on the other replicas. The client measures its latency to the
+//! leaders, and requests a hold that is long enough for it.
 //!
-//! Invariant: a cut writes only entries of the first level, so it works while an upgrade is held.
+//! Invariant: a cut only writes level 1 entries, so it works during an upgrade hold.
 
 mod notes;
 
@@ -31,120 +32,125 @@ use super::{
     types::{Digest, LogIndex, LogTime, Revision, Term},
 };
 
-/// A leader may hold back writes for so many microseconds, unless the caller asks for more. Then the cut fails.
+/// Minimum time for which a leader may pause writes during a backup cut, in microseconds. The client can request a
+/// longer hold. The cut fails if the hold expires.
 pub const HOLD_MICROS_MIN: u64 = 500_000;
-/// No caller gets a longer hold.
+/// Maximum time for which a client can have a leader pause writes during a backup cut, in microseconds.
 pub const HOLD_MICROS_MAX: u64 = 10_000_000;
-/// A leader answers `Prepare` within so many microseconds, if need be with [`BackupAnswer::Pending`].
+/// Maximum time that a leader takes to respond to a backup's `Prepare` step, in microseconds. If it isn't ready by
+/// then, it responds with [`BackupAnswer::Pending`].
 pub const PREPARE_ANSWER_MICROS: u64 = 4_000_000;
-/// The same for `Offer`. The `kv` of release 0.1.2 does not ask twice, and counts on this time.
+/// Maximum time that a replica takes to respond to a backup's `Offer` step, in microseconds. The `kv` command of
+/// release 0.1.2 doesn't retry the step, and relies on this duration.
 pub const OFFER_ANSWER_MICROS: u64 = 20_000_000;
-/// A node keeps the files of a backup for so many microseconds after the last step about them.
+/// How long a node retains a backup's checkpoint files after the last step that referred to them, in microseconds.
 pub const KEEP_MICROS: u64 = 60_000_000;
 
-/// The random name of one attempt at a cut.
+/// The random id of one attempt at a backup cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CutId(pub u64);
 
-/// A request of a backup or a restore to one shard.
+/// A backup or restore request to a single shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupRequest {
-    /// A step of a backup.
+    /// Runs one step of the backup with the given cut id.
     Step(CutId, BackupStep),
-    /// Changes the shard's notes.
+    /// Updates the shard's record of the last backup and restore.
     Note(NotesUpdate),
-    /// Writes entries for the restore with this number. All keys must be in the shard's arc.
+    /// Writes entries on behalf of the restore with the given number. All keys must be in the shard's arc.
     Put(u64, Transaction),
 }
 
-/// A step of a backup. A node must not get `Hold`, `Mark` or `Prove` twice.
+/// A step in the backup protocol. `Hold`, `Mark` and `Prove` must not be sent to a node twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupStep {
-    /// Stops the leader's own marks. It ends any earlier cut there.
+    /// Stops the leader from proposing its own checkpoint marks, and cancels any earlier backup cut on that leader.
     Prepare,
-    /// Holds back writes.
+    /// Pauses writes while the backup cut is taken.
     Hold {
-        /// The longest time for that; it is brought between [`HOLD_MICROS_MIN`] and [`HOLD_MICROS_MAX`].
+        /// Maximum duration of the write pause in microseconds, clamped between [`HOLD_MICROS_MIN`] and
+        /// [`HOLD_MICROS_MAX`].
         micros: u64,
     },
-    /// Proposes the mark.
+    /// Proposes the mark, the log entry at which the shard takes the backup's checkpoint.
     Mark,
-    /// Ends the hold, and proves that it has lasted.
+    /// Resumes writes, and confirms that the write pause stayed in effect until now.
     Prove,
-    /// Keeps the files of the checkpoint at this index.
+    /// Retains the files of the checkpoint at the given log index, so that the backup can read them.
     Offer(LogIndex),
-    /// Reads a piece of a kept file.
+    /// Reads a chunk of a retained checkpoint file.
     Read {
-        /// The number of the file in the offer.
+        /// The file's index in the response to `Offer`.
         file: u32,
-        /// The offset of the piece.
+        /// The byte offset of the chunk within the file.
         offset: u64,
     },
-    /// Keeps the files for another [`KEEP_MICROS`], and a leader's marks stopped. It never lengthens a hold.
+    /// Retains the checkpoint files for another [`KEEP_MICROS`], and keeps a leader's own checkpoint marks paused. It
+    /// never extends a write pause.
     Renew,
-    /// Ends the cut, and lets the files go.
+    /// Finishes the backup cut, and releases the retained checkpoint files.
     Release,
 }
 
-/// The answer to a [`BackupRequest`], but for `Put`, which is answered as a transaction.
+/// The response to a [`BackupRequest`]. `Put` is the exception: it gets a transaction response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupAnswer {
-    /// To `Prepare` and `Mark`.
+    /// The leader's applied state, in response to `Prepare` or `Mark`.
     Applied(AppliedState),
-    /// To `Offer`.
+    /// The retained checkpoint files, in response to `Offer`.
     Offered(OfferedFiles),
-    /// To `Read`; never empty.
+    /// A chunk of a checkpoint file, in response to `Read`. Never empty.
     Piece(Bytes),
-    /// To `Prepare` and `Offer`: the replica still waits for a checkpoint. Send the step again.
+    /// The replica is still waiting for a checkpoint, so the client should resend the `Prepare` or `Offer` step.
     Pending,
-    /// To the other steps.
+    /// Acknowledges a backup step that returns no data.
     Done,
-    /// To `Note`.
+    /// The shard's backup and restore status, in response to `Note`.
     Noted(Noted),
 }
 
-/// A leader's state at one entry.
+/// A summary of a shard leader's state as of one applied log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppliedState {
-    /// The index of the entry.
+    /// The log index of the applied entry.
     pub index: LogIndex,
-    /// Its term.
+    /// The Raft term of the applied entry.
     pub term: Term,
-    /// The arc; `None` in the meta shard.
+    /// The shard's arc of the hash ring, or `None` for the meta shard.
     pub arc: Option<Arc>,
-    /// The last revision.
+    /// The shard's latest revision as of the applied entry.
     pub revision: Revision,
-    /// The shard's time, from which the times to live in a backup count.
+    /// The shard's clock as of the applied entry. The TTLs in a backup are relative to this time.
     pub time: LogTime,
 }
 
-/// One replica's files of a checkpoint. Replicas merge at different times, so their files differ.
+/// The files that make up a checkpoint on one replica. Replicas compact at different times, so their files differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OfferedFiles {
-    /// The digest of the state.
+    /// The hash of the shard's state at the checkpoint.
     pub digest: Digest,
-    /// Bytes of its keys and values.
+    /// Total size of the keys and values in the checkpoint, in bytes.
     pub data_bytes: u64,
-    /// A base and its deltas, the oldest first.
+    /// The checkpoint's base file followed by its delta files, oldest first.
     pub files: Vec<FileDescription>,
 }
 
-/// A file of a checkpoint.
+/// The name, size and checksum of a checkpoint file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileDescription {
-    /// Its name within the replica's directory.
+    /// The file name within the replica's directory.
     pub name: String,
-    /// Its size in bytes.
+    /// The file size in bytes.
     pub bytes: u64,
-    /// The hash at its end (xxh3-128), which covers all bytes before it.
+    /// The xxh3-128 checksum stored at the end of the file, which covers all preceding bytes.
     pub hash: u128,
 }
 
-/// Whether these arcs have each position of the ring exactly once.
+/// Returns whether the arcs cover every position of the hash ring exactly once.
 pub fn cover_the_ring(arcs: impl IntoIterator<Item = Arc>) -> bool {
     let mut arcs: Vec<_> = arcs.into_iter().collect();
     arcs.sort_unstable();
-    // `next` is the position at which the next arc must begin, and `None` once an arc has reached the ring's end.
+    // `next` is the position at which the next arc must start, or `None` once an arc has reached the end of the ring.
     let follow = |next: Option<u64>, arc: &Arc| (next == Some(arc.first.0)).then(|| arc.last.0.checked_add(1));
     arcs.iter().try_fold(Some(0), follow) == Some(None)
 }

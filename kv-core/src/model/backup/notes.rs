@@ -1,12 +1,14 @@
-//! A shard's state notes the last backup and restore, from level 3 on.
+//! The *notes* in a shard's state, which record the last backup and restore. Available from level 3.
 //!
-//! The meta shard notes the time of the last backup, and decides which restore runs. That restore then closes every
-//! other shard to clients by the same note, and opens it again in the end. A split child inherits the note.
+//! The meta shard records the time of the last backup, and decides which restore may run. That restore then sends the
+//! same note to every other shard to close it to clients, and reopens the shard when it is done. A split child inherits
+//! its parent's note.
 //!
-//! A shard closes in two steps. First it refuses writes, when it applies them, so the note is a fence in its log. It still
-//! answers reads, by which the restore proves that the cluster is empty. Then it refuses reads too, and takes the entries.
+//! A shard closes in two steps. First it rejects writes at apply time, so the note acts as a fence in its Raft log. It
+//! still serves reads, which the restore uses to verify that the cluster is empty. Then it rejects reads too, and
+//! accepts the restored entries.
 //!
-//! Invariant: a restore only moves forward, so a note that comes late or twice closes no shard again.
+//! Invariant: a restore only moves forward, so a delayed or duplicate note never closes a shard again.
 
 use crate::model::{
     codec::{CodecError, Reader, put_varint},
@@ -14,70 +16,71 @@ use crate::model::{
     types::Revision,
 };
 
-/// A restore of a whole backup. The default stands for none.
+/// The state of a full restore from a backup. The default value means that there is no restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restore {
-    /// Counts the restores of a cluster, from 1 on.
+    /// The restore's sequence number within the cluster, starting at 1.
     pub number: u64,
-    /// The id of the backup.
+    /// The id of the backup being restored.
     pub backup: u64,
-    /// [`Self::CHECKING`], [`Self::WRITING`] plus the number of the backup's shards that are written, [`Self::CANCELLED`],
-    /// or [`Self::ENDED`].
+    /// How far the restore has progressed: [`Self::CHECKING`], [`Self::WRITING`] plus the number of the backup's shards
+    /// written so far, [`Self::CANCELLED`], or [`Self::ENDED`].
     pub progress: u64,
 }
 
-/// The notes of a shard.
+/// A shard's record of the last backup and the last restore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackupNotes {
-    /// The time of the last backup, in seconds since 1970; 0 for none.
+    /// The time of the last backup in seconds since the Unix epoch, or 0 if there was none.
     pub backup_seconds: u64,
-    /// The last restore.
+    /// The most recent restore, which may still be running.
     pub restore: Restore,
 }
 
-/// A change of the notes. The default changes nothing, and so reads them.
+/// An update to a shard's record of backups and restores. The default value changes nothing, and can be used to read
+/// the record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NotesUpdate {
-    /// The news.
+    /// The backup time and restore progress to merge into the shard's record.
     pub notes: BackupNotes,
-    /// Revisions go on from here at least. The meta shard ignores it.
+    /// A lower bound for the shard's revisions from now on. The meta shard ignores it.
     pub floor: Revision,
 }
 
-/// A shard after a [`NotesUpdate`].
+/// A shard's backup and restore status after applying a [`NotesUpdate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Noted {
-    /// Its arc; `None` in the meta shard.
+    /// The shard's arc of the hash ring, or `None` for the meta shard.
     pub arc: Option<Arc>,
-    /// Its notes.
+    /// The shard's record of the last backup and restore, after the update.
     pub notes: BackupNotes,
 }
 
 impl Restore {
-    /// The progress of a restore that has yet to prove the cluster empty.
+    /// The `progress` value of a restore that still has to verify that the cluster is empty.
     pub const CHECKING: u64 = 0;
-    /// The progress of a restore that has proven it, and may write.
+    /// The initial `progress` value of a restore that verified that the cluster is empty, and may now write.
     pub const WRITING: u64 = 1;
-    /// The progress of a restore that writes no more, and has yet to open some shards.
+    /// The `progress` value of a cancelled restore, which no longer writes but still has to reopen some shards.
     pub const CANCELLED: u64 = u64::MAX - 1;
-    /// The progress of a restore that is over.
+    /// The `progress` value of a restore that has finished.
     pub const ENDED: u64 = u64::MAX;
 
-    /// Whether it has begun and not ended.
+    /// Returns whether the restore has started and not yet finished.
     #[inline]
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.number > 0 && self.progress != Self::ENDED
     }
 
-    /// Whether it keeps reads out too.
+    /// Returns whether the restore blocks client reads as well as writes.
     #[cfg(feature = "node")]
     #[inline]
     pub(crate) fn hides_keys(&self) -> bool {
         self.is_running() && self.progress != Self::CHECKING
     }
 
-    /// Whether it has this number, and may write.
+    /// Returns whether this is the restore with the given number, and it is in its writing phase.
     #[cfg(feature = "files")]
     pub(crate) fn is_writing(&self, number: u64) -> bool {
         self.number == number && (Self::WRITING..Self::CANCELLED).contains(&self.progress)
@@ -93,7 +96,8 @@ impl Restore {
 }
 
 impl BackupNotes {
-    /// Takes news. Of two restores with one number the first stays.
+    /// Merges an update into this record of backups and restores. If two different restores have the same number, the
+    /// first one wins.
     pub fn take(&mut self, Self { backup_seconds, restore }: Self) {
         if backup_seconds > 0 {
             self.backup_seconds = backup_seconds;
@@ -102,11 +106,11 @@ impl BackupNotes {
         let is_same = (restore.number, restore.backup) == (own.number, own.backup);
         match restore.progress {
             progress if is_same => self.restore.progress = own.progress.max(progress),
-            // A late note of an earlier restore, or one of a rival with the same number.
+            // A delayed note from an earlier restore, or a note from a competing restore with the same number.
             _ if restore.number <= own.number => {}
             Restore::CHECKING => self.restore = restore,
-            // The restore has never closed this shard, or a recovery has lost the note. Clients may have written here,
-            // so the restore counts as ended and can't write.
+            // The restore never closed this shard, or the note was lost in a recovery. Clients may have written here,
+            // so the restore is treated as ended and can't write.
             _ => self.restore = Restore { progress: Restore::ENDED, ..restore },
         }
     }
@@ -122,13 +126,14 @@ impl BackupNotes {
 }
 
 impl NotesUpdate {
-    /// Whether it begins a restore, or goes on with one.
+    /// Returns whether this update starts or continues a restore, and so closes the shard to clients.
     #[must_use]
     pub fn closes_shard(&self) -> bool {
         self.notes.restore.number > 0 && self.notes.restore.progress < Restore::CANCELLED
     }
 
-    /// A higher floor counts as this one, so that revisions stay exact in JSON.
+    /// Maximum revision floor that a restore can set. A higher floor is clamped to this value, so that revisions stay
+    /// exact as JSON numbers.
     pub const FLOOR_MAX: Revision = Revision(3 << 51);
 }
 

@@ -1,7 +1,7 @@
-//! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
+//! Meta shard commands that change cluster membership and replica placement plans, and their outcomes.
 //!
-//! All need at least [`Level::MEMBERS`]. Each but those for the user store may be sent twice: the second time it changes
-//! nothing, or is refused.
+//! All of them require at least [`Level::MEMBERS`]. Except for the user store commands, they are safe to send twice:
+//! the second attempt has no effect or is rejected.
 
 use std::fmt;
 
@@ -18,183 +18,189 @@ use crate::model::{
     users::{UserChangeError, UserStoreCommand},
 };
 
-/// A change of the members, or of the plans for replicas.
+/// A meta shard command that changes cluster membership, replica placement plans or other cluster-wide state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterCommand {
-    /// Raises the level of the cluster and of the meta shard's state.
+    /// Raises the feature level of the cluster and of the meta shard's state.
     RaiseLevel {
-        /// The new level.
+        /// The feature level to raise the cluster to.
         level: Level,
-        /// The map at that time. From now on the meta shard's state has it whole.
+        /// The shard map at the time the level is raised. From then on, the meta shard's state stores the complete map.
         map: ShardMap,
     },
-    /// The first command after a recovery from the loss of a majority: the nodes and replicas that are left, and the
-    /// numbers from which the cluster counts on.
+    /// The first command after a recovery from quorum loss. The map holds the surviving nodes and replicas, and the
+    /// values from which the cluster's counters continue.
     Recover(ShardMap),
-    /// Admits a new node, which gets an id. The same incarnation gets the same id again.
+    /// Admits a new node and assigns it an id. A retry with the same incarnation gets the same id.
     Join(JoiningNode),
-    /// Lets an upgraded cluster replace nodes and split shards by itself.
+    /// Allows an upgraded cluster to replace nodes and split shards automatically.
     Accept,
-    /// Changes the users, or records an audit event.
+    /// Modifies the user store, or records an audit event.
     UserStore(Box<UserStoreCommand>),
-    /// Changes the standing decisions of administrators.
+    /// Changes the cluster policy: the upgrade hold, join invitations or cluster-wide settings.
     Policy(PolicyChange),
-    /// Changes the standing of a node. One that becomes active is filled first. The first member of a host stands for
-    /// all of them, unless it is declared dead or removed.
+    /// Changes a node's member state. A node that becomes active first passes through the `Filling` state. Changing a
+    /// host's first member changes all of the host's members, unless the new state is dead or removed.
     SetMemberState {
-        /// The node.
+        /// The node whose member state changes.
         node: NodeId,
-        /// The new standing.
+        /// The node's new member state.
         member_state: Standing,
     },
-    /// Notes which nodes were silent for the last minute. All others were not.
+    /// Records which nodes were unreachable during the last minute. All other nodes count as reachable for that minute.
     RecordUnreachableMinute {
-        /// The silent nodes.
+        /// The nodes that were unreachable during the last minute.
         silent: Vec<NodeId>,
     },
-    /// Notes that a dead node has answered for long enough to get replicas again.
+    /// Records that a node that was declared dead has been reachable for long enough to receive replicas again.
     MarkAlive {
-        /// The node.
+        /// The node that is reachable again.
         node: NodeId,
     },
-    /// Notes that a node has got its share of the replicas.
+    /// Records that a filling node has received its share of the replicas.
     MarkFilled {
-        /// The node.
+        /// The node that finished filling.
         node: NodeId,
     },
-    /// Plans the replicas of a shard. New replicas get their ids here.
+    /// Sets the target replica placement of a shard. New replicas are assigned their ids when this command is applied.
     Plan {
-        /// The shard.
+        /// The shard whose replicas are being planned.
         shard: ShardId,
-        /// The epoch of the row on which the plan is based. If the row has changed since, nothing is planned.
+        /// The epoch of the shard's map row on which the plan is based. If the row changed in the meantime, the command
+        /// has no effect.
         epoch: Epoch,
-        /// The nodes that are to have a voting replica, the preferred leader first.
+        /// The nodes that should hold a voting replica, with the preferred leader first.
         nodes: Vec<NodeId>,
     },
-    /// A [`Self::Plan`] by which an operator only chooses the preferred leader. The planner leaves that choice alone,
-    /// until the shard gets another plan or an operator sets the placement of leaders.
+    /// A variant of [`Self::Plan`] with which an operator only chooses a shard's preferred leader. The planner respects
+    /// the choice until the shard gets another plan, or an operator changes the leader placement settings.
     SetPreferredLeader {
-        /// The shard.
+        /// The shard whose preferred leader is being set.
         shard: ShardId,
-        /// The epoch of its row. If the row has changed since, nothing is chosen.
+        /// The expected epoch of the shard's map row. If the row changed in the meantime, the command has no effect.
         epoch: Epoch,
-        /// The nodes of the row, the preferred leader first.
+        /// The shard's current nodes, reordered so that the new preferred leader is first.
         nodes: Vec<NodeId>,
     },
-    /// Plans to split a shard in the middle of its arc. The new shard gets its id and those of its replicas here.
+    /// Plans a split of a shard at the midpoint of its arc. The child shard and its replicas are assigned their ids
+    /// when this command is applied.
     Split {
-        /// The shard.
+        /// The shard to split.
         shard: ShardId,
-        /// The epoch of its row. If the row has changed since, nothing is planned.
+        /// The expected epoch of the shard's map row. If the row changed in the meantime, the command has no effect.
         epoch: Epoch,
     },
-    /// Notes that a node has copied what a shard will hold that is about to be split off.
+    /// Records that a node finished copying the data for the child shard of a pending split.
     SplitReady {
-        /// The shard that is to be split.
+        /// The parent shard that is about to be split.
         shard: ShardId,
-        /// The node.
+        /// The node that finished copying the child's data.
         node: NodeId,
     },
-    /// Notes that the shard's group has cut the arc: the new shard gets a row.
+    /// Records that the parent shard's Raft group has split its arc, and adds the child shard to the shard map.
     Divide {
-        /// The shard that was split.
+        /// The parent shard that was split.
         shard: ShardId,
-        /// The new shard.
+        /// The child shard created by the split.
         child: ShardId,
     },
-    /// Notes that the new shard goes on by itself: the split is done.
+    /// Records that the child shard now runs independently of its parent, which completes the split.
     Settle {
-        /// The shard that was split.
+        /// The parent shard that was split.
         shard: ShardId,
-        /// The new shard.
+        /// The child shard created by the split.
         child: ShardId,
     },
-    /// Notes which replicas a shard's group has, as its leader tells.
+    /// Records the current replicas of a shard's Raft group, as reported by its leader.
     ReportReplicas {
-        /// The shard.
+        /// The shard whose replicas are reported.
         shard: ShardId,
-        /// An index of the group's log at which it has these replicas.
+        /// A Raft log index at which the group has the reported replicas.
         index: LogIndex,
-        /// The last plan that the group has noted. A report of an earlier one ends no plan, and removes nothing.
+        /// The latest placement plan that the Raft group has recorded. A report for an outdated plan neither completes
+        /// a plan nor removes any replica.
         plan: MapVersion,
-        /// The voters.
+        /// The voting replicas of the Raft group.
         voters: Vec<ReplicaPlace>,
-        /// All other replicas.
+        /// The non-voting replicas of the Raft group.
         others: Vec<ReplicaPlace>,
     },
-    /// Notes that replicas that were removed from their groups are gone from their node.
+    /// Records that a node has deleted replicas that were removed from their Raft groups.
     ReplicasDeleted {
-        /// The node.
+        /// The node that deleted the replicas.
         node: NodeId,
-        /// The replicas.
+        /// The ids of the deleted replicas.
         replicas: Vec<ReplicaId>,
     },
 }
 
-/// A node that wants to join.
+/// The description of a node that requests to join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningNode {
-    /// The incarnation of its data directory.
+    /// The random id of the joining node's data directory.
     pub incarnation: Incarnation,
-    /// Its address for peers.
+    /// The address at which other nodes can reach the joining node.
     pub peer_address: String,
-    /// Its address for clients.
+    /// The address at which clients can reach the joining node.
     pub client_address: String,
-    /// Its failure domain. An empty zone means that the node is a failure domain of its own.
+    /// The joining node's failure domain. If empty, the node counts as its own failure domain.
     pub zone: String,
-    /// Its share of the load relative to the other nodes; at least 1.
+    /// The joining node's share of the load relative to the other nodes. At least 1.
     pub weight: u32,
-    /// For a further member of a [host](crate::model::shard_map::Hosts): the first one.
+    /// If the node joins as an additional member of a [host](crate::model::shard_map::Hosts), the id of that host's
+    /// first member.
     pub host: Option<NodeId>,
 }
 
 /// The outcome of a [`ClusterCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterOutcome {
-    /// It is so now, or was so already.
+    /// The change was applied, or was already in effect.
     Done,
-    /// The new node has this id.
+    /// The joining node was admitted, and assigned this id.
     Joined(NodeId),
-    /// Nothing was changed.
+    /// The command had no effect, for the given reason.
     NotChanged(NoChangeReason),
 }
 
-/// The reason why a [`ClusterCommand`] changed nothing.
+/// The reason why a [`ClusterCommand`] had no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoChangeReason {
-    /// The cluster's level is too low.
+    /// The cluster's feature level is too low for the command.
     Level,
-    /// There is no such node, or it was removed.
+    /// The node doesn't exist, or was removed from the cluster.
     NoNode(NodeId),
-    /// There is no such shard.
+    /// The shard doesn't exist.
     NoShard,
-    /// The shard's row has changed.
+    /// The shard's map row changed after the command was created.
     Outdated,
-    /// The node still holds replicas, or plans name it.
+    /// The node still holds replicas, or is part of a placement plan.
     HoldsReplicas(NodeId),
-    /// A replica that was removed from the shard's group is still on this node.
+    /// The node hasn't yet deleted a replica that was removed from the shard's Raft group.
     RemovalPending(NodeId),
-    /// The node with this incarnation was removed. It needs an empty data directory.
+    /// The joining node's incarnation belongs to a node that was removed. To join again, it needs an empty data
+    /// directory.
     WasRemoved(NodeId),
-    /// This node has the newcomer's address, and is neither dead nor removed.
+    /// The joining node's address is in use by the given node, which is neither dead nor removed.
     AddressInUse(NodeId),
-    /// The cluster has as many nodes as it can have.
+    /// The cluster already has the maximum number of nodes.
     TooManyNodes,
-    /// The replicas that are asked for can't be planned: none, too many, or two on one host.
+    /// The requested placement is invalid: it has no replicas, too many replicas, or two replicas on one host.
     InvalidPlan,
-    /// The shard is being split, or its replicas are being moved.
+    /// The shard is already being split, or its replicas are being moved.
     InProgress,
-    /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
-    /// shards.
+    /// The shard can't be split, because it is the meta shard, its arc is a single position, or the cluster has too
+    /// many shards.
     Indivisible,
-    /// The cluster has as many standing invitations as it can have.
+    /// The cluster already has the maximum number of join invitations.
     TooManyInvited,
-    /// The user store has refused.
+    /// The user store rejected the change.
     Users(UserChangeError),
 }
 
 impl NoChangeReason {
-    /// Whether a refusal's words, which are all that the wire has of it, are those of [`Self::AddressInUse`].
+    /// Returns whether a rejection message is the one for [`Self::AddressInUse`]. The wire format only carries the
+    /// message, not the variant.
     #[must_use]
     pub fn is_address_in_use(words: &str) -> bool {
         words.contains("this is the address of node")
@@ -221,7 +227,7 @@ impl fmt::Display for NoChangeReason {
                 f,
                 "this data directory is that of node {node}, which was removed from the cluster; start with an empty one"
             ),
-            // `is_address_in_use` recognises this refusal by its first words.
+            // `is_address_in_use` matches on the first words of this message.
             Self::AddressInUse(node) => write!(
                 f,
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
@@ -267,7 +273,7 @@ const TAG_JOIN_HOST: u8 = 25;
 const TAG_SET_PREFERRED_LEADER: u8 = 26;
 
 impl ClusterCommand {
-    /// The level that a build needs to read it.
+    /// Returns the feature level that a build needs in order to decode this command.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -282,7 +288,7 @@ impl ClusterCommand {
         }
     }
 
-    /// An estimate of its bytes in an entry, never too low, and at least 64.
+    /// Returns an upper bound on the command's encoded size in a log entry, in bytes. The result is at least 64.
     #[must_use]
     pub fn estimated_encoded_bytes(&self) -> usize {
         64 + match self {
@@ -308,7 +314,7 @@ impl ClusterCommand {
         }
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded command to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::RaiseLevel { level, map } => {
@@ -394,10 +400,10 @@ impl ClusterCommand {
         }
     }
 
-    /// Reads what [`ClusterCommand::encode`] wrote.
+    /// Decodes a command written by [`ClusterCommand::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         Ok(match reader.u8()? {
             TAG_RAISE_LEVEL => {

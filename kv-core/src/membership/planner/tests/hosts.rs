@@ -1,4 +1,4 @@
-//! Hosts with several members, and the number of partners.
+//! Planner tests for hosts that run several members, and for how many peers each node shares shards with.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ impl Cluster {
         (0..count).for_each(|_| assert!(matches!(self.ask_to_join("", 1, Some(host)), ClusterOutcome::Joined(_))));
     }
 
-    /// Three hosts with 48 shards, and with so many members each.
+    /// Creates a settled cluster with 48 shards on three hosts, each running `members` members.
     fn of_three_hosts(members: usize) -> Self {
         let mut cluster = Self::new(3, 48, 3);
         (1..=3).for_each(|host| cluster.add_members(NodeId(host), members - 1));
@@ -21,7 +21,7 @@ impl Cluster {
         cluster
     }
 
-    /// The most partners of a node.
+    /// Returns the largest number of peers with which any node shares a data shard.
     fn partners(&self) -> usize {
         let map = self.map();
         let of =
@@ -29,7 +29,7 @@ impl Cluster {
         map.nodes.iter().map(|node| BTreeSet::from_iter(of(node.node)).len()).max().unwrap() - 1
     }
 
-    /// The numbers of replicas that occur among the nodes.
+    /// Returns the distinct per-node replica counts in the cluster.
     fn held(&self) -> BTreeSet<usize> {
         self.map().nodes.iter().map(|node| self.replicas(node.node)).collect()
     }
@@ -174,7 +174,8 @@ fn the_limit_of_members_rises_with_the_level() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// The meta shard refuses a plan with two votes on a host, and `settle` fails on a refusal.
+    /// Checks that every shard ends up in three zones after any sequence of host changes. This also checks that no plan
+    /// puts two voters on one host, because the meta shard would reject the plan and `settle` would panic.
     #[test]
     #[ignore = "slow"]
     fn any_changes_of_hosts_end_with_each_shard_in_three_zones(
@@ -190,7 +191,7 @@ proptest! {
                 3 if node.0 > 3 => cluster.set_member_state(node.0, Standing::Leaving),
                 _ => cluster.add_members(map.members.hosts.of(node), 2),
             }
-            // Otherwise the next change meets plans that are under way.
+            // Without settling, the next change runs into plans that are still in progress.
             if settles { cluster.settle() } else { cluster.commands().iter().for_each(|command| cluster.plan(command)) }
         }
 

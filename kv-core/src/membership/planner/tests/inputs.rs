@@ -1,4 +1,4 @@
-//! Commands that follow from room, sizes and silence.
+//! Planner tests for decisions based on free space, shard sizes and unreachable nodes.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! The preferred leaders: spread, gathered, in a zone, or chosen by an operator.
+//! Planner tests for preferred leaders: spread, gathered, restricted to a zone, or chosen by an operator.
 
 use super::*;
 use crate::{
@@ -6,25 +6,25 @@ use crate::{
     model::{cluster_settings::zone_hash, level::Level},
 };
 
-/// A new cluster at the level that places its leaders.
+/// Bootstraps a test cluster at the feature level that enables leader placement.
 fn placing(record: &BootstrapRecord) -> Cluster {
     let mut cluster = Cluster::bootstrapped(record);
     cluster.meta.level = Level::LEADER_PLACEMENT;
     cluster
 }
 
-/// The number of shards that prefer each node.
+/// Returns, for each node, the number of data shards for which it is the preferred leader.
 fn counts(cluster: &Cluster) -> Vec<usize> {
     cluster.map().nodes.iter().map(|node| cluster.preferred(node.node)).collect()
 }
 
-/// The node that all shards with keys prefer, if there is one.
+/// Returns the node that is the preferred leader of every data shard, if there is one.
 fn leader_of_all(cluster: &Cluster) -> Option<NodeId> {
     let map = cluster.map();
     map.nodes.iter().map(|node| node.node).find(|node| cluster.preferred(*node) == map.shards.len() - 1)
 }
 
-/// Makes a node the preferred leader of a shard, as an operator does.
+/// Makes a node the preferred leader of a shard, as an operator would.
 fn choose(cluster: &mut Cluster, shard: ShardId, leader: NodeId) {
     let map = cluster.map();
     let row = map.row(shard).unwrap();
@@ -38,7 +38,7 @@ fn choose(cluster: &mut Cluster, shard: ShardId, leader: NodeId) {
 #[test]
 fn the_leaders_of_a_new_cluster_end_within_one_of_even_and_no_replica_moves() {
     for nodes in 3..=12_u32 {
-        // As the founder does: it forms groups once there are nodes for two.
+        // Like a real bootstrap, form groups once there are enough nodes for two of them.
         let placement = if nodes >= 6 { Placement::ByZones } else { Placement::ByLoad };
         for shards in [12, 4 * nodes] {
             let mut cluster = placing(&BootstrapRecord { placement, ..record(u64::from(nodes), shards, 3) });
@@ -99,11 +99,11 @@ fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
     gathered.settle();
     let highest = leader_of_all(&gathered).unwrap();
 
-    // Its shards keep preferring it, so a restart reorders nothing.
+    // The node's shards keep it as their preferred leader, so a restart reorders nothing.
     gathered.silent.insert(highest);
     assert!(gathered.commands().is_empty(), "{:?}", gathered.commands());
 
-    // Shards that prefer other nodes wait for it, and don't gather on the second best meanwhile.
+    // Shards that prefer other nodes wait for it, instead of gathering on the second-best node in the meantime.
     let mut waiting = placing(&record(3, 12, 3));
     waiting.planner_input.gathers_leaders = true;
     waiting.silent.insert(highest);

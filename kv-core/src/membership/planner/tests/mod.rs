@@ -1,4 +1,5 @@
-//! The commands are carried out by the meta shard's own state, as if every group followed at once.
+//! Planner tests. The commands are applied to the real meta shard state machine, as if every Raft group carried them
+//! out immediately.
 
 mod hosts;
 mod inputs;
@@ -15,7 +16,7 @@ use crate::{
     state::meta::testing::TestCluster,
 };
 
-/// A cluster in which every command is carried out at once.
+/// A test cluster in which every planner command is carried out immediately.
 struct Cluster {
     meta: TestCluster,
     replication: usize,
@@ -82,7 +83,8 @@ impl Cluster {
         })
     }
 
-    /// Carries out commands until there is none, and counts new replicas.
+    /// Runs the planner and carries out its commands until it produces no more. Adds the number of newly created
+    /// replicas to `moved`.
     fn settle(&mut self) {
         self.moved += self.meta.carry_out_plans();
         for _ in 0..1_000 {
@@ -139,7 +141,7 @@ fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
         let held: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();
         assert!(held.iter().all(|held| held.abs_diff(4 * replicas) <= 2), "{held:?}");
     }
-    // The replica that stays is neither silent nor about to go.
+    // The remaining replica must not be on an unreachable or draining node.
     cluster.replication = 1;
     cluster.planner_input.lowers_replicas = true;
     cluster.silent = [NodeId(1)].into();
@@ -259,7 +261,7 @@ fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
     let map = cluster.map();
     assert_eq!(map.members.standing(NodeId(2)), Standing::Removed);
     assert!(map.nodes.iter().all(|node| node.node != NodeId(2)));
-    // Without another node for them the shards go on with two replicas.
+    // With no other node to take over, the shards continue with two replicas.
     cluster.set_member_state(3, Standing::Leaving);
     cluster.settle();
     assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 2));
@@ -281,7 +283,7 @@ fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
     Cluster::bootstrapped(&record)
 }
 
-/// Shards with two replicas in a zone.
+/// Returns the number of data shards that have at least two replicas in the same zone.
 fn doubled(cluster: &Cluster) -> usize {
     let map = cluster.map();
     let zone = |node: NodeId| map.nodes.iter().find(|known| known.node == node).unwrap().zone.clone();
@@ -297,7 +299,7 @@ fn one_never_becomes_two() {
     cluster.join(1);
     cluster.join(1);
     let map = cluster.map();
-    // The third has an id, and is not connected yet.
+    // The third node has an id, but is not connected yet.
     let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
@@ -351,7 +353,7 @@ fn plans_that_hang_stop_no_others() {
     let mut cluster = Cluster::new(12, 60, 3);
     let map = cluster.map();
 
-    // Eight shards are being moved when two nodes of each die.
+    // Two nodes die while up to eight shards with replicas on them are being moved.
     let mut silent = BTreeSet::new();
     let pair = [map.shards[1].replicas[0].node, map.shards[1].replicas[1].node];
     silent.extend(pair);
@@ -416,7 +418,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     let nodes = vec![NodeId(1), cluster.join(1), cluster.join(1)];
     let row = cluster.map().shards[1].clone();
     cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
-    // The group may have three voters by now. The row does not show it yet.
+    // The Raft group may have three voters by now, although the map row doesn't show that yet.
     cluster.set_member_state(3, Standing::Draining);
     let map = cluster.map();
     let commands = next_commands(&PlannerContext {
@@ -438,7 +440,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
     cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
 
-    // Both the old and the new replicas are there when one of the nodes that are to stay is lost.
+    // Both the old and the new replicas exist when one of the nodes that the plan keeps is lost.
     cluster.silent.insert(nodes[1]);
     cluster.set_member_state(nodes[1].0, Standing::Leaving);
 

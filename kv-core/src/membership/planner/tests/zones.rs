@@ -1,4 +1,4 @@
-//! Properties of placement in zones. The best that the nodes allow is found by trying all sets of them.
+//! Property tests for zone-aware placement. The optimum is found by brute force over all subsets of the nodes.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::{
     model::level::Level,
 };
 
-/// The most of these nodes in one zone, counted without the code under test.
+/// Returns the largest number of `nodes` in any single zone, computed independently of the code under test.
 fn most_in_a_zone(map: &ShardMap, nodes: &[NodeId]) -> usize {
     let zone = |node: &NodeId| &map.node(map.members.hosts.of(*node)).unwrap().zone;
     let beside = |node| {
@@ -21,7 +21,8 @@ fn active(map: &ShardMap) -> Vec<NodeId> {
     map.nodes.iter().map(|node| node.node).filter(|node| map.members.standing(*node).takes_replicas()).collect()
 }
 
-/// The least that so many active nodes have in one zone; `None` if there are fewer.
+/// Finds by brute force the lowest achievable number of replicas in the fullest zone, when `replicas` replicas are
+/// placed on the active nodes. Returns `None` if there are too few active nodes.
 fn least(map: &ShardMap, replicas: usize) -> Option<usize> {
     let nodes = active(map);
     let sets = (0_u32..1 << nodes.len()).filter(|set| set.count_ones() as usize == replicas);
@@ -29,7 +30,8 @@ fn least(map: &ShardMap, replicas: usize) -> Option<usize> {
     sets.map(|set| most_in_a_zone(map, &of(set))).min()
 }
 
-/// No command crowds a shard that nobody has to leave and that keeps its size.
+/// Asserts that a plan doesn't increase the number of a shard's replicas in its fullest zone, unless the replica count
+/// changes or one of the shard's nodes has to give up its replica.
 pub(super) fn check_command(map: &ShardMap, command: &ClusterCommand) {
     let ClusterCommand::Plan { shard, nodes, .. } = command else { return };
     let before = map.row(*shard).unwrap().nodes();
@@ -38,7 +40,8 @@ pub(super) fn check_command(map: &ShardMap, command: &ClusterCommand) {
     }
 }
 
-/// Each shard lies on active nodes as well as it can, and the meta shard survives a zone if it can with any size.
+/// Asserts that every shard is on active nodes and spread across zones as well as possible, and that the meta shard
+/// survives the loss of a zone if any replica count would allow that.
 fn check_spread(cluster: &Cluster) {
     let map = cluster.map();
     let best: Vec<_> = (1..=5).map(|replicas| least(&map, replicas)).collect();
