@@ -1,14 +1,16 @@
-//! The replicas of a shard: voters and learners, and the node of each.
+//! The membership configuration of a shard's Raft group: its voters and learners, and the node that holds each replica.
 //!
-//! An entry of the shard's log changes them by a [`ConfigurationChange`]. [`Configuration::after`] is the only code
-//! that says what such an entry does. raft is given the same change, and must come to the same members.
+//! The configuration is changed by log entries that carry a [`ConfigurationChange`]. [`Configuration::after`] is the
+//! only code that defines the effect of such an entry. raft-rs is given the same change, and must arrive at the same
+//! members.
 //!
-//! Invariant: what a change does follows from the configuration before it alone, so that all replicas have the same one
-//! at an index. A change that the configuration does not admit changes nothing, at any replica.
+//! Invariant: the effect of a change depends only on the preceding configuration, so all replicas have the same
+//! configuration at any given log index. A change that is invalid for the current configuration has no effect on any
+//! replica.
 //!
-//! Invariant: no replica comes back. A change names the *plan* that it belongs to, which the meta shard has numbered. A
-//! change of an earlier plan than the last one does nothing: a leader that has not heard of the newer plan would add
-//! replicas that have been removed for good.
+//! Invariant: a removed replica never returns. Each change carries the number of the placement *plan* it belongs to, as
+//! assigned by the meta shard. A change from a plan older than the last applied plan has no effect. Otherwise, a leader
+//! that hasn't received the newer plan could add replicas that were permanently removed.
 
 use std::collections::BTreeMap;
 
@@ -20,63 +22,68 @@ use crate::model::{
     types::{MapVersion, NodeId, ReplicaId},
 };
 
-/// The members of a shard's group (raft's ConfState), and the node of each replica.
+/// The membership of a shard's Raft group (raft-rs's `ConfState`), plus the node that holds each replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// Replicas that vote, ascending.
+    /// The voting replicas, sorted by id.
     pub voters: Vec<ReplicaId>,
-    /// Replicas without a vote, ascending.
+    /// The non-voting replicas, sorted by id.
     pub learners: Vec<ReplicaId>,
-    /// In a joint configuration, the voters of the old half, ascending.
+    /// During joint consensus, the voters of the old configuration, sorted by id. Empty otherwise.
     pub voters_outgoing: Vec<ReplicaId>,
-    /// In a joint configuration, voters of the old half that become learners, ascending.
+    /// During joint consensus, the outgoing voters that become learners when it ends, sorted by id.
     pub learners_next: Vec<ReplicaId>,
-    /// Whether the group leaves the joint configuration by itself.
+    /// Whether the Raft group leaves the joint configuration automatically.
     pub auto_leave: bool,
-    /// The node of every replica named above.
+    /// Maps every replica in the configuration to the node that holds it.
     pub nodes: BTreeMap<ReplicaId, NodeId>,
-    /// The plan of the last change; 0 if there was none since the founding.
+    /// The number of the placement plan that made the last membership change, or 0 if there has been no change since
+    /// bootstrap.
     pub plan: MapVersion,
 }
 
-/// One step from the present replicas of a shard to those that it is to have.
+/// A Raft membership change: one step from a shard's current replicas towards its planned replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigurationChange {
-    /// The plan that it belongs to: the version of the map that first had it.
+    /// The placement plan that this change belongs to, identified by the version of the first shard map that contained
+    /// it.
     pub plan: MapVersion,
-    /// The step.
+    /// The membership operation to perform.
     pub step: ConfigurationStep,
 }
 
-/// A step of a [`ConfigurationChange`].
+/// The membership operation performed by a [`ConfigurationChange`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigurationStep {
-    /// Adds a replica without a vote.
+    /// Adds a replica as a learner.
     Add(ReplicaPlace),
-    /// Enters a joint configuration, in which a majority of the old voters and one of the new voters decide.
+    /// Enters a joint configuration, in which decisions need a quorum of both the old and the new voters.
     Vote {
-        /// Learners that become voters, ascending.
+        /// The learners to promote to voters, sorted by id.
         promote: Vec<ReplicaId>,
-        /// Voters that become learners when the joint configuration is left, ascending.
+        /// The voters that become learners when the group leaves the joint configuration, sorted by id.
         demote: Vec<ReplicaId>,
     },
-    /// Leaves the joint configuration: the new voters decide alone.
+    /// Leaves the joint configuration, so that only the new voters count towards a quorum.
     Leave,
-    /// Removes a learner.
+    /// Removes a learner from the Raft group.
     Remove(ReplicaId),
-    /// Changes no replica. The last step of a plan that needs no other: from now on no earlier plan counts.
+    /// Records the plan number without changing any replica, so that changes from earlier plans are rejected from now
+    /// on. This is the final step of a plan that needs no other step.
     Note,
 }
 
-/// A change that the configuration before it does not admit. It changes nothing.
+/// The error for a membership change that is not valid for the current configuration. The change has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotAdmitted;
 
-/// Most replicas of a kind in a configuration. One with more does not decode.
+/// Maximum number of replicas in each voter or learner list of a configuration. A configuration with more fails to
+/// decode.
 pub const REPLICAS_MAX: usize = 64;
 
 const FLAG_AUTO_LEAVE: u8 = 1;
-/// The plan follows. Only configurations that were changed have one, so that all others are encoded as ever.
+/// Flag indicating that the encoded configuration ends with a plan number. Only configurations that were changed have
+/// one, so all others keep their original encoding.
 const FLAG_PLAN: u8 = 2;
 
 const STEP_ADD: u8 = 1;
@@ -90,7 +97,7 @@ fn place((replica, node): (&ReplicaId, &NodeId)) -> ReplicaPlace {
 }
 
 impl ConfigurationChange {
-    /// Encodes the change.
+    /// Encodes the membership change to bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -121,10 +128,10 @@ impl ConfigurationChange {
         out.into()
     }
 
-    /// Reads what [`ConfigurationChange::encode`] wrote.
+    /// Decodes a membership change written by [`ConfigurationChange::encode`].
     ///
     /// # Errors
-    /// If the bytes are not exactly one change.
+    /// Fails if the bytes are not exactly one encoded change.
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         let plan = MapVersion(reader.varint()?);
@@ -154,48 +161,51 @@ impl ConfigurationChange {
 }
 
 impl Configuration {
-    /// Whether `predicate` holds for a majority of the voters; in a joint configuration, for a majority of each half.
+    /// Returns whether the voters that satisfy `predicate` form a quorum. A joint configuration needs a majority of
+    /// both the old and the new voters.
     #[must_use]
     pub fn is_majority(&self, predicate: impl Fn(ReplicaId) -> bool) -> bool {
         let holds = |half: &[ReplicaId]| half.iter().filter(|replica| predicate(**replica)).count() > half.len() / 2;
         holds(&self.voters) && (self.voters_outgoing.is_empty() || holds(&self.voters_outgoing))
     }
 
-    /// All replicas that vote: in a joint configuration, those of both halves.
+    /// Returns all voting replicas. In a joint configuration, this includes both the old and the new voters.
     pub fn all_voters(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
         let outgoing = self.voters_outgoing.iter().filter(|voter| !self.voters.contains(voter));
         self.voters.iter().chain(outgoing).copied()
     }
 
-    /// Whether it has two halves of voters.
+    /// Returns whether this is a joint configuration, with separate old and new sets of voters.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// The places of all voters, by replica. In a joint configuration they are those of the new half.
+    /// Returns each voter with its node, sorted by replica id. In a joint configuration, only the new voters are
+    /// returned.
     pub fn voter_places(&self) -> impl Iterator<Item = ReplicaPlace> + '_ {
         self.nodes.iter().filter(|(replica, _)| self.voters.contains(replica)).map(place)
     }
 
-    /// The places of all replicas.
+    /// Returns every replica in the configuration with the node that holds it.
     pub fn places(&self) -> impl Iterator<Item = ReplicaPlace> + '_ {
         self.nodes.iter().map(place)
     }
 
-    /// The configuration after a change.
+    /// Returns the configuration that results from applying a membership change.
     ///
     /// # Errors
-    /// If this configuration does not admit the change.
+    /// Fails if the change is not valid for this configuration, or belongs to an outdated plan.
     pub fn after(&self, change: &ConfigurationChange) -> Result<Self, NotAdmitted> {
-        // A leader that has not heard of the newer plan would bring back replicas that are gone for good.
+        // Otherwise a leader that hasn't received the newer plan could bring back replicas that were permanently
+        // removed.
         if change.plan < self.plan {
             return Err(NotAdmitted);
         }
 
         let mut next = Self { plan: change.plan, ..self.clone() };
         match &change.step {
-            // The demoted voters have counted in the old half until now.
+            // Until now, the demoted voters still counted as outgoing voters.
             ConfigurationStep::Leave if self.is_joint() => {
                 next.learners.append(&mut next.learners_next);
                 next.learners.sort_unstable();
@@ -203,7 +213,7 @@ impl Configuration {
             }
             ConfigurationStep::Leave => return Err(NotAdmitted),
 
-            // A joint configuration admits no other step until the group has left it.
+            // No other step is allowed until the group has left the joint configuration.
             _ if self.is_joint() => return Err(NotAdmitted),
             ConfigurationStep::Note => {}
 
@@ -224,7 +234,7 @@ impl Configuration {
                     return Err(NotAdmitted);
                 }
 
-                // The old voters stay as the second half. Until `Leave`, each decision needs a majority of both halves.
+                // The old voters become the outgoing set. Until `Leave`, every decision needs a quorum of both sets.
                 next.voters_outgoing.clone_from(&self.voters);
                 next.voters.retain(|replica| !demote.contains(replica));
                 next.voters.extend(promote);
@@ -239,7 +249,7 @@ impl Configuration {
             }
 
             ConfigurationStep::Remove(replica) => {
-                // A voter must be demoted first, so that no removal changes a majority.
+                // A voter must be demoted first, so that a removal never changes the quorum.
                 if !self.learners.contains(replica) {
                     return Err(NotAdmitted);
                 }
@@ -255,14 +265,14 @@ impl Configuration {
         Ok(next)
     }
 
-    /// An estimate of its bytes on disk, never too low.
+    /// Returns an upper bound on the configuration's encoded size in bytes.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         26 + 10 * (self.voters.len() + self.learners.len() + self.voters_outgoing.len() + self.learners_next.len())
             + 20 * self.nodes.len()
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded configuration to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for group in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
             put_varint(out, group.len() as u64);
@@ -271,7 +281,7 @@ impl Configuration {
             }
         }
 
-        // A configuration without a plan keeps the encoding of the first level, which older builds can read.
+        // A configuration without a plan keeps the level 1 encoding, which older builds can read.
         let has_plan = self.plan > MapVersion(0);
         put_u8(out, (u8::from(self.auto_leave) * FLAG_AUTO_LEAVE) | (u8::from(has_plan) * FLAG_PLAN));
         put_varint(out, self.nodes.len() as u64);
@@ -284,10 +294,11 @@ impl Configuration {
         }
     }
 
-    /// Reads what [`Configuration::encode`] wrote.
+    /// Decodes and validates a configuration written by [`Configuration::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged, or no group can have this configuration. raft would panic on one of those.
+    /// Fails if the bytes are corrupt, or the configuration is not valid for a Raft group. An invalid configuration
+    /// could make raft-rs panic.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let mut group = || {
             let count = reader.count(1)?;
@@ -330,11 +341,11 @@ impl Configuration {
         Ok(configuration)
     }
 
-    /// Checks that a group can have this configuration (raft-rs, `conf_state`, and the joint configurations of the Raft
-    /// thesis, 4.3).
+    /// Checks that this is a valid configuration for a Raft group. See `conf_state` in raft-rs, and section 4.3 of the
+    /// Raft thesis on joint configurations.
     ///
     /// # Errors
-    /// If none can. raft would panic on some of those.
+    /// Fails if the configuration is invalid. Some invalid configurations would make raft-rs panic.
     pub fn check(&self) -> Result<(), CodecError> {
         let Self { voters, learners, voters_outgoing, learners_next, auto_leave, nodes, plan: _ } = self;
         let groups = [voters, learners, voters_outgoing, learners_next];

@@ -1,28 +1,28 @@
-//! Counters: values that are the shortest decimal text of an `i64`.
+//! Counters, which are values that hold an `i64` as decimal text in its shortest form.
 
 use crate::model::{error::Error, types::Value};
 
-/// Bytes of the longest number.
+/// Maximum length of a counter's decimal text, in bytes.
 pub const BYTES_MAX: usize = 20;
 
-/// The reason for which an increment changes nothing.
+/// The reason why an increment failed and left the counter unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncrementError {
-    /// The value is no such text.
+    /// The stored value is not an `i64` in its shortest decimal form.
     NoNumber,
-    /// The sum is no `i64`.
+    /// The result would overflow an `i64`.
     Overflow,
 }
 
-/// Adds to the number in a value. An absent key counts as 0.
+/// Parses `value` as a counter, and returns its sum with `by`. A missing value counts as 0.
 ///
 /// # Errors
-/// If the value is no number, or the sum overflows.
+/// Fails if the value is not a valid counter, or the sum overflows.
 pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, IncrementError> {
     value.map_or(Some(0), parse).ok_or(IncrementError::NoNumber)?.checked_add(by).ok_or(IncrementError::Overflow)
 }
 
-/// The number in a value, if that is a counter.
+/// Parses a value as a counter. Returns `None` unless the value is an `i64` in its shortest decimal form.
 #[inline]
 #[must_use]
 pub fn parse(value: &[u8]) -> Option<i64> {
@@ -35,7 +35,7 @@ pub fn parse(value: &[u8]) -> Option<i64> {
     }
 }
 
-/// The value that holds a number.
+/// Encodes a number as a counter value, in decimal text.
 #[must_use]
 pub fn value_of(number: i64) -> Value {
     Value::new(number.to_string()).expect("a number has at most 20 characters")

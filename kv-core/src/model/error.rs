@@ -1,8 +1,8 @@
-//! Errors: what went wrong, what to do next, and whether the operation happened.
+//! Errors, which report what went wrong, what to do next, and whether the operation took effect.
 //!
-//! The [`ErrorKind`] says what to do next, and the [`Outcome`] whether a write may have taken effect. An error is
-//! `NotApplied` only if that is proven. Everything else is `Unknown`, and no layer turns `Unknown` into a plain
-//! failure.
+//! The [`ErrorKind`] indicates what to do next, and the [`Outcome`] indicates whether a write may have taken effect.
+//! The outcome is only `NotApplied` if that is certain. In every other case it is `Unknown`, and no layer ever turns
+//! `Unknown` into a definite failure.
 
 use std::borrow::Cow;
 
@@ -11,57 +11,60 @@ use crate::model::{
     types::{Entry, NodeId, Revision},
 };
 
-/// The wait for [`Error::overloaded`] if the next turns free the room, in milliseconds.
+/// Retry delay in milliseconds for [`Error::overloaded`], for when capacity should free up within the next few event
+/// loop turns.
 pub const RETRY_IMMEDIATELY_MS: u64 = 20;
 
-/// The wait if a queue has to drain first, or a hand-over has to end, in milliseconds.
+/// Retry delay in milliseconds for when a queue has to drain, or a leadership transfer has to finish.
 pub const RETRY_SOON_MS: u64 = 50;
 
-/// The wait if a checkpoint has to free the room, in milliseconds.
+/// Retry delay in milliseconds for when a checkpoint has to free up capacity.
 pub const RETRY_LATER_MS: u64 = 100;
 
-/// The wait if the cause lasts for seconds, in milliseconds.
+/// Retry delay in milliseconds for an overload that is expected to last for seconds.
 pub const RETRY_MUCH_LATER_MS: u64 = 1_000;
 
-/// The kind of an error, which says what the caller should do next.
+/// The category of an error, which indicates what the caller should do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Ask the node named by the error's row or leader. This node does not lead the shard, or has no replica of it.
+    /// The node is not the shard's leader, or has no replica of the shard. Retry on the node given by the error's shard
+    /// row or leader hint.
     NotLeader,
-    /// Take the error's row into the map and ask again. The shard's arc or replicas have changed.
+    /// The shard's arc or replicas have changed. Update the shard map with the error's shard row, and retry.
     StaleEpoch,
-    /// Wait and ask again. The shard has no leader that can reach a majority.
+    /// The shard has no leader that can reach a quorum. Wait and retry.
     NoQuorum,
-    /// Wait as long as the error says and ask again. A queue is full.
+    /// A queue is full. Retry after the delay given in the error.
     Overloaded,
-    /// Free space on the node, or wait until its leaderships have moved, and ask again.
+    /// The node's disk is full. Free up space or wait until its leaderships have moved to other nodes, then retry.
     DiskFull,
-    /// Ask again if there is time left. The deadline passed before the answer.
+    /// The deadline passed before a response arrived. Retry if there is time left.
     Timeout,
-    /// Open a new session. A write that was sent in the old one may or may not have taken effect.
+    /// The session has expired, so open a new one. A write sent in the old session may or may not have taken effect.
     SessionExpired,
-    /// Read again and decide. The condition did not hold. The error has the current revision, 0 if the key is absent.
+    /// The write's condition did not hold. Read the key again before deciding what to do. The error contains the key's
+    /// current revision, or 0 if the key doesn't exist.
     Conflict,
-    /// Correct the request. It can never succeed as it is.
+    /// The request is invalid, and can never succeed unless it is corrected.
     Invalid,
-    /// Check the addresses. This is another cluster.
+    /// The request reached a node of a different cluster. Check the addresses.
     WrongCluster,
-    /// Ask another node. The replica on this node is out of service. Its status says why; a restart of the node may
-    /// bring it back.
+    /// The replica on this node is out of service, so retry on another node. The replica's status shows the cause, and
+    /// restarting the node may bring it back.
     Corrupt,
-    /// Report it. This is a bug.
+    /// An internal error occurred. This is a bug, and should be reported.
     Internal,
-    /// Open a new snapshot, and read from the start. This one has ended.
+    /// The snapshot being read is no longer available. Open a new snapshot, and read again from the start.
     HistoryLost,
 }
 
 impl ErrorKind {
-    /// The name of [`Self::NotLeader`] in release 0.1.0, for programs that were written for it.
+    /// The name of [`Self::NotLeader`] in release 0.1.0, kept for source compatibility.
     #[allow(non_upper_case_globals, reason = "it was a variant")]
     pub const NotOwner: Self = Self::NotLeader;
 
-    /// All kinds.
+    /// All error kinds.
     pub const ALL: [Self; 13] = [
         Self::NotLeader,
         Self::StaleEpoch,
@@ -78,7 +81,8 @@ impl ErrorKind {
         Self::HistoryLost,
     ];
 
-    /// The name in metrics and in saved histories. It never changes, because programs match it.
+    /// Returns the name of this error kind as used in metrics and saved operation histories. The names never change,
+    /// because programs match on them.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -99,17 +103,17 @@ impl ErrorKind {
     }
 }
 
-/// Whether the operation took effect.
+/// Whether a failed operation may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It did not take effect, and never will.
+    /// The operation did not take effect, and never will.
     NotApplied,
-    /// It may have taken effect, or may still do so.
+    /// The operation may have taken effect, or may still do so later.
     Unknown,
 }
 
 impl Outcome {
-    /// The words that end the text of an error with this outcome.
+    /// Returns the text appended to the message of an error with this outcome.
     fn suffix(self) -> &'static str {
         match self {
             Self::NotApplied => "",
@@ -118,7 +122,7 @@ impl Outcome {
     }
 }
 
-/// An error with its kind, its outcome, and details for the next attempt.
+/// An error, with its kind, whether the operation may have taken effect, and details that help with a retry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}{}", .outcome.suffix())]
 pub struct Error {
@@ -129,54 +133,57 @@ pub struct Error {
     detail: Option<Box<ErrorDetail>>,
 }
 
-/// Optional details of an error.
+/// Optional details attached to an error, such as routing hints and a retry delay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ErrorDetail {
-    /// The shard's row in the map of the node that refused.
+    /// The shard's row in the shard map of the node that rejected the request.
     pub row: Option<ShardRow>,
-    /// The leader, if the node that refused knows it.
+    /// The shard's leader, if known to the node that rejected the request.
     pub leader: Option<NodeId>,
-    /// How long to wait before asking again, in milliseconds.
+    /// How long to wait before retrying, in milliseconds.
     pub retry_after_ms: Option<u64>,
-    /// With `Conflict`: the key's revision, 0 if it is absent.
+    /// For a `Conflict` error, the key's current revision, or 0 if the key doesn't exist.
     pub current: Option<Revision>,
-    /// With `Conflict`, if the write asked for the previous entry: the key's entry at that revision. It may be missing.
+    /// For a `Conflict` error, the key's entry at its current revision, if the write requested the previous entry. It
+    /// may be missing even then.
     pub current_entry: Option<Entry>,
 }
 
 impl Error {
-    /// An error of this kind. The operation did not take effect.
+    /// Creates an error for an operation that definitely did not take effect.
     pub fn not_applied(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         Self { kind, outcome: Outcome::NotApplied, is_denial: false, message: message.into(), detail: None }
     }
 
-    /// An error of this kind. The operation may have taken effect.
+    /// Creates an error for an operation that may or may not have taken effect.
     pub fn unknown(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         Self { kind, outcome: Outcome::Unknown, is_denial: false, message: message.into(), detail: None }
     }
 
-    /// The error for a request that can never succeed as it is.
+    /// Creates an `Invalid` error, for a request that can never succeed unless it is corrected.
     pub fn invalid(message: impl Into<Cow<'static, str>>) -> Self {
         Self::not_applied(ErrorKind::Invalid, message)
     }
 
-    /// The error for a caller without the right to its request. Its kind is `Invalid`, which every version knows.
+    /// Creates an error for a client that doesn't have permission for its request. The kind is `Invalid`, because every
+    /// release understands that kind.
     pub fn denied(message: impl Into<Cow<'static, str>>) -> Self {
         Self { is_denial: true, ..Self::invalid(message) }
     }
 
-    /// Whether the request was refused because of its caller.
+    /// Returns whether the request was rejected because the client is not authorized.
     #[must_use]
     pub fn is_denial(&self) -> bool {
         self.is_denial
     }
 
-    /// The error for a full queue.
+    /// Creates an `Overloaded` error for a full queue, with the delay after which the client should retry.
     pub fn overloaded(message: impl Into<Cow<'static, str>>, retry_after_ms: u64) -> Self {
         Self::not_applied(ErrorKind::Overloaded, message).with(|detail| detail.retry_after_ms = Some(retry_after_ms))
     }
 
-    /// The error for a condition that did not hold. `current` is the key's revision, 0 if it is absent.
+    /// Creates a `Conflict` error for a write condition that did not hold. `current` is the key's current revision, or
+    /// 0 if the key doesn't exist.
     #[must_use]
     pub fn conflict(current: Revision) -> Self {
         let message = if current == Revision(0) {
@@ -187,63 +194,65 @@ impl Error {
         Self::not_applied(ErrorKind::Conflict, message).with(|detail| detail.current = Some(current))
     }
 
-    /// The same error with its detail changed by `set`.
+    /// Returns this error with its details modified by `set`.
     #[must_use]
     pub fn with(mut self, set: impl FnOnce(&mut ErrorDetail)) -> Self {
         set(self.detail.get_or_insert_with(Box::default));
         self
     }
 
-    /// The same error with another outcome, for a layer that knows more, or less, than the one below.
+    /// Returns this error with a different outcome. Used by a layer that knows more, or less, than the layer below
+    /// about whether the operation took effect.
     #[must_use]
     pub fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.outcome = outcome;
         self
     }
 
-    /// The kind of the error, which says what to do next.
+    /// Returns the error's kind, which indicates what to do next.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// Whether the operation took effect.
+    /// Returns whether the failed operation may have taken effect.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         self.outcome
     }
 
-    /// A description for people.
+    /// Returns a human-readable description of the error.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// The shard's row in the map of the node that refused.
+    /// Returns the shard's row in the shard map of the node that rejected the request, if the error includes it.
     #[must_use]
     pub fn row(&self) -> Option<&ShardRow> {
         self.detail.as_ref()?.row.as_ref()
     }
 
-    /// The leader, if the node that refused knows it.
+    /// Returns the shard's leader, if known to the node that rejected the request.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.detail.as_ref()?.leader
     }
 
-    /// How long to wait before asking again, in milliseconds.
+    /// Returns how long to wait before retrying, in milliseconds, if the error specifies a delay.
     #[must_use]
     pub fn retry_after_ms(&self) -> Option<u64> {
         self.detail.as_ref()?.retry_after_ms
     }
 
-    /// With `Conflict`: the key's revision, 0 if it is absent.
+    /// For a `Conflict` error, returns the key's current revision, which is 0 if the key doesn't exist.
     #[must_use]
     pub fn current(&self) -> Option<Revision> {
         self.detail.as_ref()?.current
     }
 
-    /// With `Conflict`: the key's entry, if the write asked for the previous entry and the node could read it.
+    /// For a `Conflict` error, returns the key's current entry, if the write requested the previous entry and the node
+    /// was able to read it.
     #[must_use]
     pub fn current_entry(&self) -> Option<&Entry> {
         self.detail.as_ref()?.current_entry.as_ref()

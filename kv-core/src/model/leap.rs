@@ -1,40 +1,49 @@
-//! The leap of revisions and map versions at a recovery.
+//! The bump (*leap*) of revisions and map versions during a recovery from quorum loss.
 //!
-//! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy.
-//! Only the wall clock has seen all of them: no shard draws a revision each microsecond for long. That holds only
-//! while no leap passes the clock, so a number that is behind the clock leaps just to it.
+//! The lost nodes issued numbers that are no longer known, and so did every earlier recovery from the same copy. The
+//! only upper bound on all of them is the wall clock in microseconds, since no shard allocates a revision every
+//! microsecond for long. That bound only holds as long as no bump overtakes the clock, so a number that is behind the
+//! clock is bumped exactly to it.
 //!
-//! A shard that was recovered empty without a clock, or by release 0.1.1, counts from 2^48. That is ahead of the clock
-//! until 2034. Such a shard leaps by a random amount, and falls back to the clock if it is lost again.
+//! A shard that was recovered as empty without a clock, or by release 0.1.1, counts from 2^48, which is ahead of the
+//! clock until 2034. Such a shard is bumped by a random amount instead, and falls back to the clock if it is lost
+//! again.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The start of 2026, in microseconds since 1970.
+/// The start of 2026, in microseconds since the Unix epoch. Clock-based revision floors are measured from this time.
 const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
-/// A clock that gives a floor from here on is wrong. JSON numbers are exact up to twice as much.
+/// Exclusive upper bound on a clock-based revision floor. A clock that yields this value or more is considered wrong.
+/// JSON numbers are exact up to twice this value.
 const FLOOR_MAX: u64 = 1 << 52;
-/// A floor below this one, which is in January 2026, is none: steps of earlier recoveries add up to less.
+/// Lower bound on a revision floor, corresponding to a time in January 2026. A smaller value is treated as no floor,
+/// because the random steps of earlier recoveries add up to less than this.
 const FLOOR_MIN: u64 = 1 << 40;
-/// A replica takes the step of a leap whose floor is nearer than this: a minute.
+/// Minimum distance that a replica bumps a counter when jumping to a leap's floor: one minute in microseconds. If the
+/// floor is closer than this, the replica adds the leap's step instead.
 pub const LEAP_MIN: u64 = 60_000_000;
 
-/// How far numbers leap.
+/// Describes how far a recovery bumps revisions and map versions, to get past any values that lost nodes may have
+/// issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leap {
-    /// A number leaps to here, if that is at least [`LEAP_MIN`] above it.
+    /// The clock-based target of the bump. A counter jumps to this value if it is at least [`LEAP_MIN`] above the
+    /// counter.
     pub floor: u64,
-    /// Otherwise it leaps by so much.
+    /// The amount added to a counter that can't jump to the floor.
     pub step: u64,
 }
 
 impl Leap {
-    /// The leap at a time of the wall clock, in microseconds since 1970. The step is 2^31 to 2^32.
+    /// Creates a bump for the given wall clock time, in microseconds since the Unix epoch. `random` selects a step
+    /// between 2^31 and 2^32.
     #[must_use]
     pub fn new(unix_micros: u64, random: u64) -> Self {
         Self::with_floor(unix_micros.saturating_sub(EPOCH_MICROS), random)
     }
 
-    /// The leap that follows a number which has leapt already. That number holds the clock, or else the randomness.
+    /// Derives a bump from a number that was already bumped. That number carries either the clock, which becomes the
+    /// floor, or the earlier random step, which seeds the new step.
     #[must_use]
     pub fn behind(bumped: u64) -> Self {
         Self::with_floor(bumped, xxh3_64(&bumped.to_le_bytes()))
@@ -45,13 +54,14 @@ impl Leap {
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
-    /// The floor if that is above the number, however little. Otherwise the number takes the step.
+    /// Bumps `number` to the floor if the floor is higher by any amount. Otherwise adds the step.
     #[must_use]
     pub fn past(self, number: u64) -> u64 {
         if number < self.floor { self.floor } else { number.saturating_add(self.step) }
     }
 
-    /// The number behind the leap, as replicas compute it from a log entry.
+    /// Bumps `number` the way replicas do when they apply a log entry: to the floor if that is at least [`LEAP_MIN`]
+    /// higher, and otherwise by the step.
     #[must_use]
     pub fn from(self, number: u64) -> u64 {
         if self.floor.saturating_sub(number) >= LEAP_MIN { self.floor } else { number.saturating_add(self.step) }

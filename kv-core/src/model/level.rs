@@ -1,125 +1,130 @@
-//! Levels, by which builds of different ages work in one cluster.
+//! Feature levels, which let builds from different releases run in the same cluster.
 //!
-//! A build has a level, which says which entries, records, files and messages it understands. A cluster has a level
-//! too. It is raised by an entry of the meta shard, once every member runs a build of the new level. Until then each
-//! node can be upgraded, and can go back to the older build.
+//! Each build has a level, which determines the log entries, records, files and messages that it understands. The
+//! cluster has a level too, which a meta shard entry raises once every member runs a build that supports the new level.
+//! Until then, each node can be upgraded, and rolled back to the older build.
 //!
-//! | level | needed for |
+//! | level | required for |
 //! |---|---|
-//! | 1 | all that release 0.1.0 writes |
-//! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
-//! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
-//! | 4 | batches of commands of format 4; blocks of the log of version 4; timers of topics, with delays, fair retries, deduplication and order; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; leaders that an operator has chosen; checkpoint files of format 2, with compressed blocks |
-//! | 5 | batches of commands of format 5; blocks of the log of version 5; retries whose messages stay in their partition; expiry that no lock or timer holds up; the messages of cuts, for snapshots and for backups of one moment |
+//! | 1 | everything that release 0.1.0 writes |
+//! | 2 | entries that change Raft group or cluster membership; command batches and state headers in format 2; WAL blocks in version 2; nodes that joined after bootstrap; users, and user-owned sessions |
+//! | 3 | command batches in format 3; generations in state headers; WAL blocks in version 3; writes that keep or remove an expiry deadline, and their locks; read-only `Prepare`s and their rejection; reports of a shard's time; `Drop`, and dropped children in state headers; the cluster policy, including cluster-wide settings; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
+//! | 4 | command batches in format 4; WAL blocks in version 4; topic timers, with delays, fair retries, deduplication and ordering; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; operator-chosen leaders; checkpoint files in format 2, with compressed blocks |
+//! | 5 | command batches in format 5; WAL blocks in version 5; retries whose messages stay in their partition; expiry that locks and timers can't block; the messages for cuts, used by snapshots and point-in-time backups |
 //!
-//! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
-//! refused from then on: it could not read the entries that it would get.
+//! Invariant: nothing that requires a level is written or sent before the cluster has reached that level. From then on,
+//! a build with a lower level is rejected, since it could not read the entries it would receive.
 //!
-//! Invariant: a shard's state has a level of its own, which only an entry of that shard raises. All that the state
-//! does, and how it is encoded, follows from this level. If it followed from the cluster's level, replicas that hear of
-//! the raise at different times would differ.
+//! Invariant: each shard's state has its own level, which only an entry in that shard's Raft log can raise. The
+//! behaviour and encoding of the state depend on this level alone. If they depended on the cluster's level, replicas
+//! that learn of the change at different times would diverge.
 //!
-//! Invariant: from the first record on that needs a level, every block of a node's log has the version of that level.
-//! An older build that is started on such a directory ends, and changes nothing.
+//! Invariant: starting with the first record that requires a level, every block in a node's WAL has that level's
+//! version. An older build that is started on such a directory exits without changing anything.
 //!
-//! A cluster or a shard may skip a level: it rises to the lowest level of the members' builds.
+//! A cluster or shard may skip a level: it rises directly to the lowest level among the members' builds.
 
 use std::fmt;
 
 use crate::model::codec::{CodecError, Reader};
 
-/// A level.
+/// A feature level: the set of formats and features that a build supports, or that a cluster or shard uses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of release 0.1.0, which knows of no levels. One that is not stated anywhere is this.
+    /// The feature level of release 0.1.0, which predates levels. It is the default wherever no level is specified.
     pub const FIRST: Self = Self(1);
-    /// The level from which on members can change.
+    /// The first level that supports membership changes.
     pub const MEMBERS: Self = Self(2);
 
-    /// The level of release 0.1.2. A check for one of its features uses that feature's constant.
+    /// The feature level of release 0.1.2. To check for a specific feature, use that feature's constant instead.
     pub const THIRD: Self = Self(3);
-    /// The level from which on a shard's state has generations.
+    /// The first level at which a shard's state has generations, the random ids in sessions and watch tokens that
+    /// reveal a rollback to a disk copy.
     pub const GENERATIONS: Self = Self(3);
-    /// The level from which on shards keep notes of backups and restores.
+    /// The first level at which shards keep a record of backups and restores.
     pub const BACKUP_NOTES: Self = Self(3);
-    /// The level from which on a user can have the right to take backups.
+    /// The first level at which a user can be granted the permission to take backups.
     pub const BACKUP_RIGHT: Self = Self(3);
-    /// The level from which on the meta shard keeps a policy, such as a hold of the level.
+    /// The first level at which the meta shard stores a cluster policy, such as an upgrade hold.
     pub const POLICY: Self = Self(3);
-    /// The level from which on the policy has settings of the cluster.
+    /// The first level at which the cluster policy includes cluster-wide settings.
     pub const CLUSTER_SETTINGS: Self = Self(3);
-    /// The level from which on the user store records audit events that no user has requested.
+    /// The first level at which the user store records audit events that no user initiated.
     pub const CLUSTER_EVENTS: Self = Self(3);
-    /// The level from which on a host can have several members.
+    /// The first level at which a host can run several members.
     pub const HOSTS: Self = Self(3);
-    /// The level from which on a cluster can have more than 100 members and 4,096 shards.
+    /// The first level at which a cluster can have more than 100 members and 4,096 shards.
     pub const LARGE_CLUSTERS: Self = Self(3);
-    /// The level from which on the founders and the planner spread each shard's replicas over the zones.
+    /// The first level at which bootstrap and the planner spread each shard's replicas across zones.
     pub const ZONE_PLACEMENT: Self = Self(3);
-    /// The level from which on cancelling a drain or a removal also withdraws its plans.
+    /// The first level at which cancelling a node's drain or removal also withdraws the resulting placement plans.
     pub const PLAN_WITHDRAWAL: Self = Self(3);
-    /// The level from which on one `Drop` gives up all records of a split child.
+    /// The first level at which a single `Drop` command removes all of a split child's records from its parent.
     pub const DROPPED_CHILDREN: Self = Self(3);
-    /// The level from which on a `Recover` command states how far revisions leap.
+    /// The first level at which a `Recover` command specifies how far to bump revisions.
     pub const RECOVERY_LEAPS: Self = Self(3);
-    /// The level from which on a node with too many sessions drops old ones instead of refusing new ones.
+    /// The first level at which a node with too many sessions evicts old sessions instead of rejecting new ones.
     pub const SESSION_TRIMMING: Self = Self(3);
-    /// The level from which on a write can keep or remove a key's deadline.
+    /// The first level at which a write can keep or remove a key's expiry deadline.
     pub const KEPT_DEADLINES: Self = Self(3);
-    /// The level from which on replicas exchange their estimates of the shard's time.
+    /// The first level at which replicas exchange their estimates of the shard's time.
     pub const SHARED_TIME: Self = Self(3);
-    /// The level from which on a `Prepare` can be read-only, and then gives way to writers.
+    /// The first level that supports read-only `Prepare` steps, which yield to writers.
     pub const READ_ONLY_PREPARES: Self = Self(3);
-    /// The level from which on a transaction can increment counters.
+    /// The first level at which a transaction can increment counters.
     pub const TRANSACTION_INCREMENTS: Self = Self(3);
-    /// The level from which on a third node passes requests on to a leader that their sender does not reach.
+    /// The first level at which a third node can relay requests to a leader that the sender can't reach directly.
     pub const DETOURS: Self = Self(3);
-    /// The level from which on a cluster has topics.
+    /// The first level that supports topics.
     pub const TOPICS: Self = Self(3);
 
-    /// The level of release 0.1.3. A check for one of its features uses that feature's constant.
+    /// The feature level of release 0.1.3. To check for a specific feature, use that feature's constant instead.
     pub const FOURTH: Self = Self(4);
-    /// The level from which on topics have timers: delayed messages, and retries that hold up no other message.
+    /// The first level at which topics have timers, which provide delayed messages and retries that don't block other
+    /// messages.
     pub const TOPIC_TIMERS: Self = Self(4);
-    /// The level from which on no key expires during a restore.
+    /// The first level at which keys don't expire during a restore.
     pub const RESTORES_WITHOUT_EXPIRY: Self = Self(4);
-    /// The level of the first build whose followers elect at once. The cluster needs no level for that.
+    /// The level of the first build whose followers start an election as soon as their leader is lost, without waiting
+    /// for the election timeout. This depends only on the build, not on the cluster's level.
     pub const QUICK_ELECTIONS: Self = Self(4);
-    /// The level from which on nodes measure each other, and a slow one gives its leaderships away.
+    /// The first level at which nodes measure each other's latency, and a slow node transfers its leaderships away.
     pub const SLOW_NODES: Self = Self(4);
-    /// The level from which on the cluster places its leaders, and remembers those that an operator has chosen.
+    /// The first level at which the cluster places leaders automatically, and records which leaders an operator chose.
     pub const LEADER_PLACEMENT: Self = Self(4);
-    /// The level from which on checkpoint files have format 2, and may have compressed blocks.
+    /// The first level at which checkpoint files use format 2, and may contain compressed blocks.
     pub const COMPRESSION: Self = Self(4);
 
-    /// The level from which on a message stays in its partition while its retry waits.
+    /// The first level at which a topic message stays in its partition while it waits for a retry.
     pub const LISTED_RETRIES: Self = Self(5);
-    /// The level from which on no lock and no timer holds up the expiry of other keys.
+    /// The first level at which locks and timers can't delay the expiry of other keys.
     pub const FAIR_EXPIRY: Self = Self(5);
-    /// The level from which on the nodes run cuts, for snapshots and for backups of one moment.
+    /// The first level at which nodes can take a consistent cut across all shards, for snapshots and point-in-time
+    /// backups.
     pub const SNAPSHOTS: Self = Self(5);
 
-    /// The level of this build.
+    /// The highest feature level that this build supports.
     pub const NEWEST: Self = Self(5);
 
-    /// Most members of a cluster at this level. A further one is refused.
+    /// Returns the maximum number of cluster members at this level. Joins beyond that are rejected.
     #[must_use]
     pub const fn members_max(self) -> usize {
         if self.0 < Self::LARGE_CLUSTERS.0 { 100 } else { 1_024 }
     }
 
-    /// Most shards, without the meta shard. A further split is refused.
+    /// Returns the maximum number of shards at this level, not counting the meta shard. Splits beyond that are
+    /// rejected.
     #[must_use]
     pub const fn shards_max(self) -> usize {
         if self.0 < Self::LARGE_CLUSTERS.0 { 4_096 } else { 16_384 }
     }
 
-    /// Reads a level that was written as a varint.
+    /// Decodes a feature level from a varint.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the varint is malformed, is 0, or doesn't fit in a `u32`.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let level = u32::try_from(reader.varint()?).map_err(|_| CodecError("a level"))?;
         if level < Self::FIRST.0 { Err(CodecError("a level from 1 on")) } else { Ok(Self(level)) }

@@ -1,6 +1,6 @@
-//! The values that all other layers speak in: ids, errors, the ring, the shard map, commands and users.
+//! The data model shared by all other layers: ids, errors, the hash ring, the shard map, commands and users.
 //!
-//! They know how to encode and check themselves, and nothing of disks, peers or time.
+//! These types handle their own encoding and validation, and don't depend on disks, peers or clocks.
 
 pub(crate) mod backup;
 mod bounds;

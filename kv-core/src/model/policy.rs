@@ -1,4 +1,4 @@
-//! The standing decisions of a cluster's administrators. The meta shard stores them from level 3 on.
+//! The cluster policy: persistent choices made by a cluster's administrators. The meta shard stores it from level 3.
 
 use std::collections::BTreeSet;
 
@@ -8,36 +8,38 @@ use super::{
     shard_map::ADDRESS_BYTES_MAX,
 };
 
-/// Most standing invitations. A further one is refused.
+/// Maximum number of join invitations in the cluster policy. Invitations beyond that are rejected.
 pub const INVITED_MAX: usize = 64;
 
-/// The decisions.
+/// The persistent choices of a cluster's administrators: the upgrade hold, join invitations and cluster-wide settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// The level does not rise, so that upgraded nodes can go back.
+    /// Whether an upgrade hold keeps the cluster's feature level from rising, so that upgraded nodes can still be
+    /// rolled back.
     pub holds_level: bool,
-    /// Patterns of the hosts on which nodes may join a cluster with TLS.
+    /// Host name patterns from which new nodes are allowed to join a cluster that uses TLS.
     pub invited: BTreeSet<String>,
-    /// The settings that change while the cluster runs.
+    /// The cluster-wide settings that can be changed at runtime.
     pub settings: ClusterSettings,
 }
 
-/// A change of them. A second one of the same kind changes nothing.
+/// A change to the cluster policy. Changes are idempotent, so applying one twice has no further effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyChange {
-    /// None. A read of the policy after it is linearizable.
+    /// Changes nothing. Reading the policy after this no-op is applied gives a linearizable result.
     Read,
-    /// Begins or ends the hold of the level.
+    /// Sets or clears the upgrade hold, which keeps the cluster's feature level from rising.
     HoldLevel(bool),
-    /// Adds a pattern of hosts.
+    /// Adds a host name pattern from which nodes are allowed to join.
     Invite(String),
-    /// Removes one.
+    /// Removes a host name pattern from which nodes were allowed to join.
     Withdraw(String),
-    /// Gives a setting a valid value, or leaves it to each node.
+    /// Sets a cluster-wide setting to a valid value, or with `None` clears it so that each node uses its local value.
     Set(Setting, Option<u64>),
 }
 
-/// Whether a host matches a pattern, in which one `*` stands for any text without a dot or a colon.
+/// Returns whether a host name matches a pattern. The pattern may contain one `*`, which matches any text without a dot
+/// or colon.
 #[must_use]
 pub fn matches(pattern: &str, host: &str) -> bool {
     let Some((before, after)) = pattern.split_once('*') else { return pattern == host };
@@ -46,7 +48,7 @@ pub fn matches(pattern: &str, host: &str) -> bool {
 
 #[cfg(feature = "files")]
 impl Policy {
-    /// The policy after a change; `None` if it would have too many invitations.
+    /// Returns the policy that results from applying a change, or `None` if it would have too many invitations.
     pub(crate) fn after(&self, change: &PolicyChange) -> Option<Self> {
         let mut next = self.clone();
         match change {
@@ -63,7 +65,7 @@ impl Policy {
         let mut out = vec![u8::from(self.holds_level)];
         super::codec::put_varint(&mut out, self.invited.len() as u64);
         self.invited.iter().for_each(|pattern| put_bytes(&mut out, pattern.as_bytes()));
-        // Settings that were never changed are left out, and `decode` tells that by the end of the bytes.
+        // Settings that were never changed are omitted. `decode` detects this by reaching the end of the input.
         if self.settings.version() > 0 {
             out.extend(self.settings.encode());
         }

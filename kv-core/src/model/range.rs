@@ -1,4 +1,4 @@
-//! Ranges of keys, in byte order.
+//! Key ranges, in lexicographic byte order.
 
 use bytes::Bytes;
 
@@ -9,39 +9,40 @@ use crate::model::{
     types::{KEY_BYTES_MAX, Key},
 };
 
-/// The keys from one bound on and below another. The bounds need not be keys.
+/// A half-open range of keys, including `from` and excluding `to`. The bounds don't have to be valid keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The lowest key.
+    /// The inclusive lower bound of the range.
     pub from: Bytes,
-    /// The first key behind the range; `None` if it has no end.
+    /// The exclusive upper bound of the range, or `None` if the range is unbounded.
     pub to: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// The keys that begin with these bytes.
+    /// Creates the range of all keys that start with `prefix`.
     #[must_use]
     pub fn prefix(prefix: &[u8]) -> Self {
-        // The end is the prefix with its last byte raised. Bytes of 0xff can't be raised and are dropped, and a prefix
-        // of only those has no end.
+        // The upper bound is the prefix with its last byte incremented. Trailing 0xff bytes can't be incremented and
+        // are dropped, and a prefix of only 0xff bytes has no upper bound.
         let to =
             prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
         Self { from: Bytes::copy_from_slice(prefix), to: to.map(Bytes::from) }
     }
 
-    /// A single key.
+    /// Creates a range that contains only the given key.
     #[must_use]
     pub fn key(key: &Key) -> Self {
         Self { from: key.as_bytes().clone(), to: Some(successor(key.as_bytes())) }
     }
 
-    /// The keys that are in both ranges.
+    /// Returns the intersection of two key ranges.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { from: self.from.max(other.from), to: self.to.into_iter().chain(other.to).min() }
     }
 
-    /// The keys of this range that a scan meets behind a key.
+    /// Returns the part of this range that a scan visits after `key`: the greater keys, or the smaller keys if
+    /// `reverse` is set.
     #[must_use]
     pub fn behind(self, key: &[u8], reverse: bool) -> Self {
         self.and(match reverse {
@@ -50,10 +51,11 @@ impl KeyRange {
         })
     }
 
-    /// Checks the length of the bounds. A bound may be the successor of the longest key.
+    /// Validates the size of the range's bounds. A bound may be one byte larger than the largest key, so that it can be
+    /// that key's successor.
     ///
     /// # Errors
-    /// `Invalid` if one is longer.
+    /// Returns `Invalid` if either bound is larger than that.
     pub fn check(&self) -> Result<(), Error> {
         match self.to.as_ref().map_or(0, Bytes::len).max(self.from.len()) {
             bytes if bytes > KEY_BYTES_MAX + 1 => Err(Error::invalid(format!(
@@ -63,35 +65,37 @@ impl KeyRange {
         }
     }
 
-    /// Whether the range has this key.
+    /// Returns whether the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= self.from[..] && self.to.as_ref().is_none_or(|to| *key < to[..])
     }
 
-    /// Whether no key can be in it.
+    /// Returns whether the range can't contain any key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)
     }
 
-    /// Whether all its keys begin with these bytes.
+    /// Returns whether every key in the range starts with `prefix`.
     #[must_use]
     pub fn is_within(&self, prefix: &[u8]) -> bool {
         let is_below = |end: Bytes| self.to.as_ref().is_some_and(|to| *to <= end);
         self.from.starts_with(prefix) && Self::prefix(prefix).to.is_none_or(is_below)
     }
 
-    /// Whether it is a single key.
+    /// Returns whether the range covers exactly one key.
     #[must_use]
     pub fn is_single(&self) -> bool {
         self.to.as_ref().is_some_and(|to| to.strip_suffix(&[0]) == Some(&self.from[..]))
     }
 
-    /// The positions at which its keys may lie: one for a single key or a range within a hash tag, else all.
+    /// Returns the arc of the hash ring on which the range's keys can lie. That is a single position for a single key
+    /// or a range within one hash tag, and the whole ring otherwise.
     #[must_use]
     pub fn arc(&self) -> Arc {
-        // All keys share the tag only if they share everything up to its closing brace. The 2 counts both braces.
+        // The keys only share the hash tag if they share everything up to its closing brace. The 2 accounts for the two
+        // braces.
         let tag_bytes = ring::hash_tag(&self.from).len();
         let open = self.from.iter().position(|byte| *byte == b'{').filter(|_| tag_bytes < self.from.len());
         if self.is_single() || open.is_some_and(|open| self.is_within(&self.from[..open + tag_bytes + 2])) {
@@ -101,7 +105,8 @@ impl KeyRange {
         Arc::RING
     }
 
-    /// These positions, cut where the shards of a map begin. The pieces cover them whatever the map says.
+    /// Returns the range's arc of the hash ring, split at the shard boundaries in `map`. The pieces always cover the
+    /// whole arc, even if the map has gaps or overlaps.
     #[must_use]
     pub fn arcs(&self, map: &ShardMap) -> Vec<Arc> {
         let whole = self.arc();
@@ -109,8 +114,8 @@ impl KeyRange {
             map.shards.iter().filter_map(|row| row.arc).filter(|arc| whole.contains(arc.last)).collect();
         ends.sort_unstable_by_key(|arc| arc.last);
 
-        // A client's map may have gaps or overlaps, since it takes single rows from refusals. So only the ends of its
-        // arcs are used, as places to cut.
+        // A client's map may have gaps or overlaps, because it patches in individual rows from error responses. So only
+        // the ends of its arcs are used, as split points.
         let mut pieces = Vec::new();
         let mut rest = Some(whole);
         for end in ends {
@@ -123,25 +128,27 @@ impl KeyRange {
         pieces
     }
 
-    /// Bytes of its bounds.
+    /// Returns the combined size of the range's two bounds, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.from.len() + self.to.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// The keys of several ranges. By default it has all keys.
+/// A union of key ranges. The default value contains all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// Ascending, and no two touch. No range stands for all keys.
+    /// The key ranges in ascending order, none of them overlapping or adjacent. An empty list means that the set
+    /// contains all keys.
     ranges: Vec<KeyRange>,
 }
 
 impl RangeSet {
-    /// Most ranges of a set. Beyond that, neighbours are joined together with the keys between them.
+    /// Maximum number of ranges in a set. Beyond that, neighbouring ranges are merged, including the keys between them.
     pub(crate) const RANGES_MAX: usize = 32;
 
-    /// A set that has at least the keys of these ranges.
+    /// Creates a set that contains all keys in the given ranges. It may contain additional keys if there are too many
+    /// ranges, and contains all keys if `ranges` is empty.
     #[must_use]
     pub fn covering(mut ranges: Vec<KeyRange>) -> Self {
         ranges.iter_mut().filter(|range| range.is_empty()).for_each(|range| range.to = Some(range.from.clone()));
@@ -160,7 +167,7 @@ impl RangeSet {
         Self { ranges: joined.filter(|range| *range != KeyRange::default()).collect() }
     }
 
-    /// Its ranges; none if it has all keys.
+    /// Returns the ranges in the set, or an empty slice if the set contains all keys.
     pub(crate) fn ranges(&self) -> &[KeyRange] {
         &self.ranges
     }
@@ -173,7 +180,7 @@ impl RangeSet {
         self.has_all_keys() || self.range_of(key).is_some()
     }
 
-    /// Whether it has all of these keys.
+    /// Returns whether the set contains every key in the range `keys`.
     pub(crate) fn covers(&self, keys: &KeyRange) -> bool {
         let has_them = |range: &KeyRange| keys.clone().and(range.clone()) == *keys;
         self.has_all_keys() || keys.is_empty() || self.range_of(&keys.from).is_some_and(has_them)
@@ -185,7 +192,7 @@ impl RangeSet {
     }
 }
 
-/// The least byte string above this one.
+/// Returns the smallest byte string that sorts after `key`.
 #[must_use]
 pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()

@@ -1,37 +1,39 @@
-//! The reasons for which a shard refuses an increment in a transaction, or a command on a topic.
+//! The reasons why a shard rejects an increment in a transaction, or a topic command.
 
 use super::{codec::CodecError, counter::IncrementError};
 
-/// Why a transaction was not done. A session remembers it. The numbers are stored, and are those of the wire.
+/// The reason why a shard rejected a transaction's increment or topic command. The rejection is cached in the client's
+/// session. The discriminants are used both on disk and on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
-    /// The value of a counter is no number.
+    /// The value to increment is not a valid counter.
     NoNumber = 1,
-    /// The sum of an increment is no `i64`.
+    /// The increment would overflow an `i64`.
     Overflow = 2,
-    /// The partition does not exist, or belongs to another topic of that name.
+    /// The partition doesn't exist, or belongs to a different topic with the same name.
     NoTopic = 3,
-    /// A key of the partition holds something else than its record.
+    /// One of the partition's internal keys doesn't contain the expected record.
     Damaged = 4,
-    /// The partition is at a limit.
+    /// The partition has reached one of its limits.
     Full = 5,
-    /// The messages alone exceed a limit of the partition.
+    /// The published messages exceed one of the partition's limits on their own, so they can never fit.
     NeverFits = 6,
-    /// The command has deleted as many old messages as it may, and needs more room. Send it under a new sequence.
+    /// The command deleted the maximum number of old messages, and still needs more space. Retry it with a new sequence
+    /// number.
     Again = 7,
-    /// A delivery is settled already, or has gone to another consumer.
+    /// The delivery was already settled, or the message was redelivered to another consumer.
     Late = 8,
-    /// The partition has as many groups as it may.
+    /// The partition already has the maximum number of consumer groups.
     TooManyGroups = 9,
-    /// The partition has no such group.
+    /// The consumer group doesn't exist in the partition.
     NoGroup = 10,
 }
 
 impl Refusal {
-    /// The refusal with this number.
+    /// Returns the rejection reason with the given numeric code.
     ///
     /// # Errors
-    /// If there is none.
+    /// Fails if the code is unknown.
     pub fn of(number: u64) -> Result<Self, CodecError> {
         use Refusal::*;
         let all = [NoNumber, Overflow, NoTopic, Damaged, Full, NeverFits, Again, Late, TooManyGroups, NoGroup];

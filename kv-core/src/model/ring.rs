@@ -1,8 +1,8 @@
 //! The hash ring: the positions of keys and nodes, and the division of the ring into arcs.
 //!
-//! All functions here are frozen: if a key moved to another position, it would be looked up in the wrong shard. They
-//! are version [`RING_VERSION`], which is part of the founding record, and the tests pin their results.
-//! [`placement`](crate::membership::placement) decides which nodes hold an arc.
+//! The functions in this module must never change, because a key that moved to another position would be looked up in
+//! the wrong shard. They are versioned by [`RING_VERSION`], which is part of the bootstrap record, and the tests pin
+//! their results. [`placement`](crate::membership::placement) decides which nodes hold each arc.
 
 use memchr::memchr;
 use xxhash_rust::xxh3::xxh3_64;
@@ -12,23 +12,24 @@ use crate::model::{
     types::{NodeId, Position},
 };
 
-/// The version of the functions in this module. A node with another version can't take part in the cluster.
+/// The version of the hash ring functions. A node with a different version can't take part in the cluster.
 pub const RING_VERSION: u32 = 1;
 
-/// Number of positions on the ring that a node gets for each unit of its weight.
+/// Number of hash ring positions (virtual nodes) that a node gets per unit of weight.
 ///
-/// The more there are, the more even is the load, with a deviation of about 1 / sqrt(positions). Placement bounds the
-/// rest.
+/// More positions spread the load more evenly, with a deviation of about 1 / sqrt(positions). The load bounds in
+/// placement limit the remaining imbalance.
 pub const PLACES_PER_WEIGHT: u32 = 256;
 
-/// The position of a key: the hash of the key, or of its hash tag, so that keys with one tag share a shard.
+/// Returns a key's position on the hash ring. If the key has a hash tag, only the tag is hashed, so keys with the same
+/// tag are in the same shard.
 #[must_use]
 pub fn position(key: &[u8]) -> Position {
     Position(xxh3_64(hash_tag(key)))
 }
 
-/// The part of a key that is hashed: the bytes between the first `{` and the first `}` after it, or the whole key if
-/// there are none. This is exactly the rule of Redis Cluster.
+/// Returns the part of a key that is hashed: the bytes between the first `{` and the first `}` after it, or the whole
+/// key if there are no such bytes. This is the same rule as in Redis Cluster.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = memchr(b'{', key) else { return key };
@@ -39,8 +40,8 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// The positions of a node on the ring: the hashes of (node, number) in little-endian. A greater weight only adds
-/// positions.
+/// Returns a node's positions on the hash ring. Each is the hash of the node id and a counter, both little-endian.
+/// Increasing the weight only adds positions.
 pub fn node_positions(node: NodeId, weight: u32) -> impl Iterator<Item = Position> {
     let count = u64::from(weight) * u64::from(PLACES_PER_WEIGHT);
     (0..count).map(move |number| {
@@ -51,7 +52,7 @@ pub fn node_positions(node: NodeId, weight: u32) -> impl Iterator<Item = Positio
     })
 }
 
-/// Divides the ring into `count` arcs, ascending. Their lengths differ by at most one position.
+/// Divides the hash ring into `count` arcs, in ascending order. Their widths differ by at most one position.
 #[must_use]
 pub fn arcs(count: u32) -> Vec<Arc> {
     let first = |number: u32| (u128::from(number) << 64).div_ceil(u128::from(count.max(1)));
@@ -68,11 +69,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A change of any of these would move keys of existing clusters to shards that don't hold them.
+    /// Pins the hash ring positions. Changing any of them would route keys in existing clusters to shards that don't
+    /// hold them.
     #[test]
     fn golden_positions() {
         let keys: [&[u8]; 5] = [b"", b"a", b"hello", b"user:1000", &[0xff; 4096]];
-        // The first two are published values of XXH3.
+        // The first two are published XXH3 test vectors.
         let golden = [
             0x2d06_8005_38d3_94c2,
             0xe6c6_32b6_1e96_4e1f,
@@ -90,7 +92,7 @@ mod tests {
 
     #[test]
     fn hash_tags_follow_redis_cluster() {
-        // The examples of the Redis Cluster specification.
+        // The examples from the Redis Cluster specification.
         assert_eq!(hash_tag(b"{user1000}.following"), b"user1000");
         assert_eq!(hash_tag(b"foo{}{bar}"), b"foo{}{bar}");
         assert_eq!(hash_tag(b"foo{{bar}}zap"), b"{bar");

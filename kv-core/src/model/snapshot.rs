@@ -1,17 +1,17 @@
-//! Snapshots: reads of a range of keys at one moment. They have nothing to do with Raft's snapshots.
+//! Snapshots, which provide point-in-time reads of a key range. They are unrelated to Raft snapshots.
 //!
-//! A *cut* chooses one log index in each shard, and each leader *pins* its state at that index. The node that has run
-//! the cut is the snapshot's *coordinator*. It keeps the [`SnapshotTable`], which says where the pins are.
+//! A *cut* chooses one log index in each shard, and each leader *pins* its state at that index. The node that ran the
+//! cut is the snapshot's *coordinator*. It stores the [`SnapshotTable`], which records where the pins are.
 //!
-//! | request | goes to | answer |
+//! | request | sent to | response |
 //! |---|---|---|
 //! | `Open` | the meta shard's leader | `Table` |
 //! | `Open` of a range within one hash tag | first the leader of that tag's shard | `Table`, or `NeedsCut` |
-//! | `Renew`, `GiveWay` | the id's coordinator | `Table`, or `Lost` |
-//! | `Close` | the id's coordinator | `Closed` |
-//! | `Get`, `Page` | the node of the table's part | as for a plain read, or `Lost` |
+//! | `Renew`, `GiveWay` | the coordinator in the snapshot id | `Table`, or `Lost` |
+//! | `Close` | the coordinator in the snapshot id | `Closed` |
+//! | `Get`, `Page` | the node in the matching part of the table | as for a normal read, or `Lost` |
 //!
-//! Only `Open` looks at the shard that its request names. All requests may be repeated.
+//! Only `Open` uses the shard id in its request. All requests are safe to retry.
 
 use std::{fmt, str::FromStr};
 
@@ -22,26 +22,26 @@ use super::{
     types::{LogIndex, NodeId, Position, ShardId},
 };
 
-/// A snapshot ends so many microseconds after it was opened or last renewed.
+/// Idle timeout of a snapshot, in microseconds. A snapshot expires this long after it was opened or last renewed.
 pub const IDLE_MICROS_MAX: u64 = 60_000_000;
-/// No renewal keeps a snapshot for longer: six hours.
+/// Maximum lifetime of a snapshot regardless of renewals, in microseconds: six hours.
 pub const AGE_MICROS_MAX: u64 = 6 * 3_600 * 1_000_000;
 
-/// The name of a snapshot. Its text has 48 hexadecimal digits.
+/// The id of a snapshot. Its string form has 48 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
-    /// The cut, which several snapshots may share.
+    /// The cut (the set of per-shard log positions) that the snapshot reads from. Several snapshots may share a cut.
     pub cut: CutName,
-    /// A random number that tells these apart.
+    /// A random number that distinguishes snapshots that share a cut.
     pub number: u64,
 }
 
-/// The name of one attempt at a cut, and of its pins.
+/// The id of one attempt at a cut across the shards. It also identifies the shard states that the cut pins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CutName {
-    /// The node that runs the cut.
+    /// The node that coordinates the cut.
     pub coordinator: NodeId,
-    /// A random number.
+    /// A random number that distinguishes this cut from the coordinator's other cuts.
     pub number: u64,
 }
 
@@ -64,96 +64,98 @@ impl FromStr for SnapshotId {
     }
 }
 
-/// An open snapshot, with the places of its pins.
+/// Describes an open snapshot, including which node holds the pinned state of each shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotTable {
-    /// Its name.
+    /// The snapshot's id.
     pub id: SnapshotId,
-    /// Its keys.
+    /// The range of keys that can be read from the snapshot.
     pub range: KeyRange,
-    /// The pins that may have such keys, ascending by arc.
+    /// The pinned shard states that may contain keys in the snapshot's range, sorted by arc.
     pub parts: Vec<SnapshotPart>,
 }
 
-/// The pin of one shard.
+/// The location of one shard's pinned state in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPart {
-    /// The shard. A map may not know it yet.
+    /// The id of the pinned shard. The client's shard map may not contain it yet.
     pub shard: ShardId,
-    /// The node that keeps the pin, whoever leads the shard by now.
+    /// The node that holds the pinned state, even if it no longer leads the shard.
     pub node: NodeId,
-    /// The shard's arc at the cut. Later splits don't change it.
+    /// The shard's arc at the time of the snapshot. Later splits don't affect it.
     pub arc: Arc,
-    /// The last entry of the shard's log that the pin contains.
+    /// The index of the last Raft log entry included in the pinned state.
     pub index: LogIndex,
 }
 
 impl SnapshotTable {
-    /// The part that has a position.
+    /// Returns the part of the snapshot whose arc contains the given hash ring position, if any.
     #[must_use]
     pub fn part_at(&self, position: Position) -> Option<&SnapshotPart> {
         let at = self.parts.partition_point(|part| part.arc.last < position);
         self.parts.get(at).filter(|part| part.arc.contains(position))
     }
 
-    /// Checks that the snapshot has all these keys. Snapshots share pins, so a pin may have more.
+    /// Checks that `keys` lies within the snapshot's range. The pinned state may contain more keys than that, because
+    /// snapshots can share it.
     ///
     /// # Errors
-    /// `Invalid` if it doesn't.
+    /// Returns `Invalid` if any of the keys are outside the snapshot's range.
     pub fn check(&self, keys: &KeyRange) -> Result<(), Error> {
         let is_inside = keys.is_empty() || keys.clone().and(self.range.clone()) == *keys;
         if is_inside { Ok(()) } else { Err(out_of_range_error()) }
     }
 }
 
-/// The error for a read of keys that a snapshot doesn't have.
+/// Returns the error for a read of keys outside a snapshot's range.
 #[must_use]
 pub fn out_of_range_error() -> Error {
     Error::invalid("the keys are outside the snapshot's range; open a snapshot that includes them")
 }
 
-/// The answer to a request about a snapshot, other than the result of a read.
+/// The response to a snapshot request, other than the result of a successful read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotAnswer {
-    /// To `Open`, `Renew` and `GiveWay`.
+    /// The snapshot's table of pinned shard states, in response to `Open`, `Renew` or `GiveWay`.
     Table(SnapshotTable),
-    /// To `Open` at one shard: transactions over shards keep its keys locked. Ask the meta shard's leader.
+    /// A single-shard `Open` failed, because cross-shard transactions keep the range's keys locked. Send the request to
+    /// the meta shard's leader instead.
     NeedsCut,
-    /// To `Close`, also if the snapshot had ended before.
+    /// Acknowledges a `Close` request, even if the snapshot had already ended.
     Closed,
-    /// To `Renew`, `GiveWay`, `Get` and `Page`: the snapshot has ended for good.
+    /// The snapshot is permanently gone, for the given reason. Sent in response to `Renew`, `GiveWay`, `Get` or `Page`.
     Lost(Loss),
 }
 
-/// The reason why a snapshot has ended.
+/// The reason why a snapshot is no longer available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Loss {
-    /// The node does not know it.
+    /// The node has no record of the snapshot.
     Unknown,
-    /// Its user has closed it.
+    /// The snapshot was closed by its user.
     Closed,
-    /// Nobody has renewed it.
+    /// The snapshot expired because it was not renewed in time.
     Idle,
-    /// It has reached [`AGE_MICROS_MAX`].
+    /// The snapshot reached its maximum lifetime, [`AGE_MICROS_MAX`].
     Age,
-    /// Its coordinator and a pinning node have not heard each other.
+    /// The snapshot's coordinator lost contact with a node that held pinned state for it.
     Silence,
-    /// A pinned replica was removed, or its state was loaded again or is in dispute.
+    /// A replica pinned by the snapshot was removed, or its state was reloaded or is disputed.
     Replica,
-    /// A restore has closed a shard.
+    /// A restore closed one of the snapshot's shards.
     Restore,
-    /// Writes have needed its memory.
+    /// The snapshot was evicted to free memory for writes.
     Memory,
-    /// Writes or merges have needed its room on a disk.
+    /// The snapshot was evicted to free disk space for writes or compactions.
     Disk,
-    /// It has kept too many replaced files open.
+    /// The snapshot was evicted because it kept too many obsolete checkpoint files open.
     Files,
-    /// Another snapshot has needed its place.
+    /// The snapshot was evicted to make way for another snapshot.
     Fairness,
 }
 
 impl Loss {
-    /// All reasons. Messages between nodes name a reason by its position here.
+    /// All reasons for losing a snapshot. Messages between nodes encode a reason as its index in this array.
     pub const ALL: [Self; 11] = [
         Self::Unknown,
         Self::Closed,
@@ -168,7 +170,7 @@ impl Loss {
         Self::Fairness,
     ];
 
-    /// Its label in metrics.
+    /// Returns the label used for this reason in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -1,7 +1,7 @@
-//! The encoding of a batch of commands, which is the data of a log entry.
+//! The encoding of a command batch, which is the payload of a Raft log entry.
 //!
-//! It begins with a version byte, which is also the level that a build needs to read it. [`decode_batch`] accepts any
-//! bytes without a panic.
+//! A batch starts with a version byte, which is also the feature level that a build needs in order to decode it.
+//! [`decode_batch`] never panics, whatever the input.
 
 use bytes::Bytes;
 
@@ -16,8 +16,9 @@ use crate::model::{
     types::{Generation, LogIndex, LogTime, Position, Revision, ShardId, Ttl, UserId},
 };
 
-/// Most commands in one batch. A batch with more does not decode, because the smallest command takes one byte in it and
-/// over a hundred in memory. A leader's batches are far smaller: see [`estimated_encoded_bytes`].
+/// Maximum number of commands in a batch. A larger batch fails to decode, because the smallest command takes one byte
+/// when encoded but over a hundred in memory. The batches that a leader builds are far smaller: see
+/// [`estimated_encoded_bytes`].
 pub const BATCH_COMMANDS_MAX: usize = 16_384;
 
 const TAG_WRITE: u8 = 1;
@@ -48,7 +49,7 @@ const FLAG_REVISION: u8 = 4;
 const FLAG_PREVIOUS: u8 = 8;
 const FLAG_SESSION: u8 = 16;
 const FLAG_USER: u8 = 32;
-/// The write's action is none of release 0.1.0. A byte behind the key says which.
+/// Write flag for an action that didn't exist in release 0.1.0. A byte after the key identifies the action.
 const FLAG_EXTENDED: u8 = 64;
 
 const ACTION_PUT_WITH_TTL: u8 = 1;
@@ -57,16 +58,18 @@ const ACTION_INCREMENT: u8 = 3;
 const ACTION_PUT_KEEPING_TTL: u8 = 4;
 const ACTION_PERSIST: u8 = 5;
 
-/// Encodes commands as the data of one log entry.
+/// Encodes a batch of commands as the payload of one Raft log entry.
 #[must_use]
 pub fn encode_batch(commands: &[Command]) -> Bytes {
     encode_commands(commands.iter())
 }
 
-/// The same, for commands that are not in one slice.
+/// Encodes the commands from an iterator as the payload of one Raft log entry. Like `encode_batch`, but for commands
+/// that are not in a single slice.
 pub(crate) fn encode_commands<'a>(commands: impl ExactSizeIterator<Item = &'a Command> + Clone) -> Bytes {
     let mut out = Vec::with_capacity(16 + commands.clone().map(estimated_encoded_bytes).sum::<usize>());
-    // The format is the lowest that these commands allow, so older builds can read every batch that uses nothing new.
+    // Use the lowest format version that these commands allow, so that older builds can read any batch that uses no new
+    // features.
     put_u8(&mut out, u8::try_from(level_for(commands.clone()).0).unwrap_or(u8::MAX));
     put_varint(&mut out, commands.len() as u64);
     for command in commands {
@@ -79,23 +82,25 @@ fn level_for<'a>(commands: impl Iterator<Item = &'a Command>) -> Level {
     commands.map(Command::level).fold(Level::FIRST, Level::max)
 }
 
-/// The level that a build needs to read the data of a log entry.
+/// Returns the feature level that a build needs in order to decode a log entry's payload.
 #[must_use]
 pub fn level_of(data: &[u8]) -> Level {
     data.first().map_or(Level::FIRST, |format| Level(u32::from(*format)))
 }
 
-/// Whether the data of a log entry sets the shard's clock. A leader puts that command first.
+/// Returns whether a log entry's payload starts with a `Time` command, which sets the shard's clock. A leader always
+/// puts that command first in a batch.
 #[cfg(feature = "node")]
 pub(crate) fn begins_with_time(data: &Bytes) -> bool {
     let mut reader = Reader::new(data.clone());
     reader.u8().and_then(|_format| reader.varint()).and_then(|_count| reader.u8()).is_ok_and(|tag| tag == TAG_TIME)
 }
 
-/// Decodes the data of one log entry. An entry without data (a leader's first) has no commands.
+/// Decodes the command batch in a log entry's payload. An empty payload, as in a new leader's first entry, contains no
+/// commands.
 ///
 /// # Errors
-/// If the bytes are not exactly one encoded batch.
+/// Fails if the bytes are not exactly one encoded batch.
 pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
     if data.is_empty() {
         return Ok(Vec::new());
@@ -112,7 +117,7 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
         return Err(CodecError("a batch of at most 16,384 commands"));
     }
 
-    // The smallest write of a client takes more than 16 bytes. If commands are smaller than that, the vector grows as
+    // The smallest client write takes more than 16 bytes. If the commands are smaller than that, the vector grows as
     // they are decoded.
     let mut commands = Vec::with_capacity(count.min(1 + reader.remaining() / 16));
     for _ in 0..count {
@@ -126,8 +131,8 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
     Ok(commands)
 }
 
-/// An estimate of a command's bytes in an entry. It is never too low, and at least 64, so that an entry of 1 MiB has at
-/// most [`BATCH_COMMANDS_MAX`] commands.
+/// Returns an upper bound on a command's encoded size in a log entry, in bytes. The result is at least 64, so that a 1
+/// MiB entry holds at most [`BATCH_COMMANDS_MAX`] commands.
 #[must_use]
 pub fn estimated_encoded_bytes(command: &Command) -> usize {
     match command {
@@ -354,7 +359,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
 
         TAG_DISCARD => {
             let count = reader.count(1)?;
-            // A key takes far more memory than the byte that it needs here at least.
+            // Limit the preallocation: an encoded key can be a single byte, but takes far more in memory.
             let mut keys = Vec::with_capacity(count.min(1 + reader.remaining() / 16));
             for _ in 0..count {
                 keys.push(reader.bytes()?);
@@ -371,7 +376,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
 fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
     let flags = reader.u8()?;
 
-    // Each write has one encoding, so flags that `encode_write` never combines are refused.
+    // Reject flag combinations that `encode_write` never produces, so that each write has a single encoding.
     if flags > 127
         || flags & (FLAG_DELETE | FLAG_EXTENDED) == FLAG_DELETE | FLAG_EXTENDED
         || flags & (FLAG_SESSION | FLAG_USER) == FLAG_USER

@@ -1,7 +1,7 @@
-//! The commands in log entries, and their outcomes.
+//! The state machine commands stored in Raft log entries, and their outcomes.
 //!
-//! An entry has a batch of commands: all that one turn proposed for the shard. Nothing here depends on a clock, on
-//! randomness or on the order of a map, so that every replica decodes the same.
+//! Each entry holds a batch with all the commands proposed for the shard in one event loop turn. Nothing in this module
+//! depends on a clock, randomness or map iteration order, so every replica decodes the same commands.
 
 pub mod cluster;
 mod encoding;
@@ -35,61 +35,72 @@ use crate::model::{
     },
 };
 
-/// One command of an entry.
+/// A state machine command in a Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Changes one key.
+    /// Modifies a single key.
     Write(Write),
-    /// Compares, reads and changes several keys at one moment.
+    /// Atomically compares, reads and modifies several keys in this shard.
     Transact(Box<Transaction>),
-    /// A step of a transaction over shards.
+    /// Runs a two-phase commit step of a cross-shard transaction.
     Step(Box<Step>),
-    /// Sets the shard's clock, unless it is further already. Times to live in later commands count from here.
+    /// Advances the shard's clock to the given time, unless it is already later. TTLs in subsequent commands are
+    /// relative to this clock.
     Time(LogTime),
-    /// Deletes each of these keys if it still has this deadline, and the shard's clock has reached it.
+    /// Deletes expired keys. Each key is only deleted if it still has the given deadline, and the shard's clock has
+    /// reached that deadline.
     Expire(Vec<(LogTime, Key)>),
-    /// Opens a session that belongs to this user. The outcome has its number.
+    /// Opens a client session owned by the given user. The outcome contains the session id.
     OpenSession(UserId),
-    /// Records a node's addresses, zone and weight. Only in the meta shard.
+    /// Records a node's addresses, zone and weight. Only valid in the meta shard.
     DescribeNode(NodeDescription),
-    /// Makes every replica freeze its state right after this command's entry, so that all can compare their digests.
+    /// A checkpoint mark. Every replica freezes its state immediately after this command's log entry, so that the
+    /// replicas can compare their state digests.
     Mark,
-    /// Raises the level of the shard's state. Not in the meta shard, whose level [`ClusterCommand::RaiseLevel`] raises.
+    /// Raises the feature level of the shard's state. Not valid in the meta shard, which uses
+    /// [`ClusterCommand::RaiseLevel`] instead.
     RaiseLevel(Level),
-    /// Begins a generation, and raises the state to the level that has them. Not in the meta shard.
+    /// Starts a new generation of sessions and watch tokens, and raises the shard's state to the feature level that
+    /// supports generations. Not valid in the meta shard.
     BeginGeneration(Generation),
-    /// Drops the least recently used sessions until all take at most so many bytes of memory.
+    /// Evicts the least recently used sessions until the remaining sessions use at most the given number of bytes of
+    /// memory.
     TrimSessions(u64),
-    /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions count on
-    /// from far above all that the lost replicas may have given. Not in the meta shard.
+    /// The first command after a recovery from quorum loss. It raises the feature level, and bumps the revision counter
+    /// far above any revision that the lost replicas may have issued. Not valid in the meta shard.
     Recover {
-        /// The level.
+        /// The feature level to raise the shard's state to.
         level: Level,
-        /// The last position of the shard's arc from now on. It differs from the present one only around a split.
+        /// The last ring position of the shard's arc after the recovery. It only differs from the current one if a
+        /// split was in progress.
         last: Position,
-        /// The leap, from level 3 on. Below, revisions and sessions leap by a constant.
+        /// How far to bump the revision counter, from level 3. At lower levels this is `None`, and revisions and
+        /// session ids are bumped by a constant.
         bump: Option<Leap>,
     },
-    /// Gives a part of the shard's arc to a new shard. Does nothing if that is done already. Not in the meta shard.
+    /// Splits off part of the shard's arc into a child shard. Has no effect if the split was already applied. Not valid
+    /// in the meta shard.
     Split(Box<Split>),
-    /// A split child serves by itself: nothing is kept for it any more.
+    /// Records that the given split child now serves requests independently, so the parent no longer has to retain
+    /// anything for it.
     Settle(ShardId),
-    /// Removes records that are left of a split child, by their keys in the state.
+    /// Deletes records that a split left behind in the parent shard, identified by their internal storage keys.
     Discard(Vec<Bytes>),
-    /// No such records are left of splits that were settled up to this index.
+    /// Records that no leftover records remain from the splits that were settled up to the given log index.
     Swept(LogIndex),
-    /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard.
+    /// Changes cluster membership or replica placement plans. Only valid in the meta shard.
     Cluster(Box<ClusterCommand>),
-    /// Settles a split child, and takes all its records out of the state at once.
+    /// Settles a split child, and removes all of the child's records from the parent's state in one step.
     Drop(Box<DroppedChild>),
-    /// Notes a backup, or the progress of a restore.
+    /// Records a completed backup, or the progress of a restore.
     Note(Box<NotesUpdate>),
-    /// Writes entries for the restore with this number. Nothing else writes while that runs.
+    /// Writes entries on behalf of the restore with the given number. No other writes are accepted while the restore
+    /// runs.
     Restore(u64, Box<Transaction>),
 }
 
 impl Command {
-    /// The level that a build needs to read it.
+    /// Returns the feature level that a build needs in order to decode this command.
     #[inline]
     #[must_use]
     pub fn level(&self) -> Level {
@@ -115,7 +126,7 @@ impl Command {
         }
     }
 
-    /// Its place in a session, if it has one.
+    /// Returns the command's idempotency key (its session and sequence number), if it runs in a session.
     #[must_use]
     pub fn stamp(&self) -> Option<SessionStamp> {
         match self {
@@ -126,7 +137,7 @@ impl Command {
         }
     }
 
-    /// Its command on a topic, if it has one.
+    /// Returns the topic command that this command carries as part of a transaction, if any.
     #[must_use]
     pub fn topic_command(&self) -> Option<&TopicCommand> {
         match self {
@@ -136,7 +147,7 @@ impl Command {
         }
     }
 
-    /// Whether it needs the shard's clock to be set.
+    /// Returns whether the shard's clock must be set before this command is applied.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
@@ -148,7 +159,8 @@ impl Command {
         }
     }
 
-    /// Most bytes of stored values that it returns or writes again. A command of a few bytes may hold that much memory.
+    /// Returns the maximum number of bytes of stored values that this command may return or rewrite. Even a command of
+    /// a few bytes can hold on to this much memory.
     #[must_use]
     #[inline]
     pub fn held_bytes_max(&self) -> usize {
@@ -162,56 +174,62 @@ impl Command {
         }
     }
 
-    /// Whether every replica freezes its state right after this command's entry.
+    /// Returns whether this command acts as a checkpoint mark, so that every replica freezes its state immediately
+    /// after the command's log entry.
     #[must_use]
     pub fn is_mark(&self) -> bool {
         matches!(self, Self::Mark | Self::Split(_) | Self::Drop(_))
     }
 }
 
-/// A change of one key.
+/// A write to a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The key.
+    /// The key to write.
     pub key: Key,
-    /// The change.
+    /// The operation to perform on the key.
     pub action: Action,
-    /// The write is done only if this condition holds.
+    /// The condition that must hold for the write to be applied.
     pub condition: Condition,
-    /// Whether the outcome includes the key's previous entry.
+    /// Whether the outcome should include the key's previous value and revision.
     pub return_previous: bool,
-    /// The write's place in a session. A write without one is not remembered: if it is sent twice, it runs twice.
+    /// The write's idempotency key within a client session. A write without one is not deduplicated, so it is applied
+    /// twice if it is sent twice.
     pub session: Option<SessionStamp>,
 }
 
 impl Write {
-    /// The user in whose session it runs, if it has both.
+    /// Returns the user who owns the write's session, or `None` if the write has no session or the session has no user.
     fn owner(&self) -> Option<UserId> {
         self.session.map(|stamp| stamp.user).filter(|user| *user != UserId::NOBODY)
     }
 }
 
-/// The change that a write makes.
+/// The operation that a write performs on its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Sets the value, for ever.
+    /// Sets the key's value, with no expiry.
     Put(Value),
-    /// Removes the key.
+    /// Deletes the key.
     Delete,
-    /// Sets the value for a time.
+    /// Sets the key's value, and makes the key expire after the given TTL.
     PutWithTtl(Value, Ttl),
-    /// Gives the key a new deadline. Its value and its revision stay. An absent key is a conflict.
+    /// Resets the key's expiry to the given TTL, without changing its value or revision. Fails with a conflict if the
+    /// key doesn't exist.
     Renew(Ttl),
-    /// Sets the value, and keeps the key's deadline. A key that has none, or is new, lives for ever.
+    /// Sets the key's value, and keeps its current expiry deadline. A new key, or a key without a deadline, never
+    /// expires.
     PutKeepingTtl(Value),
-    /// Removes the key's deadline. Its value and its revision stay. An absent key is a conflict.
+    /// Removes the key's expiry deadline, without changing its value or revision. Fails with a conflict if the key
+    /// doesn't exist.
     Persist,
-    /// Adds to the key's number. The key keeps its deadline; a new key gets this time to live.
+    /// Adds the given amount to the counter stored at the key. An existing key keeps its expiry deadline, and a new key
+    /// gets the given TTL.
     Increment(i64, Option<Ttl>),
 }
 
 impl Action {
-    /// The value that it sets, if the action has it.
+    /// Returns the value that this action writes, if it carries one.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         match self {
@@ -220,7 +238,7 @@ impl Action {
         }
     }
 
-    /// The time to live that it names.
+    /// Returns the TTL that this action carries, if any.
     #[must_use]
     pub fn ttl(&self) -> Option<Ttl> {
         match self {
@@ -230,7 +248,8 @@ impl Action {
         }
     }
 
-    /// Whether its outcome depends on the key's entry, so that it can't be async.
+    /// Returns whether the action's outcome depends on the key's current entry, in which case it can't be used in an
+    /// async write.
     #[must_use]
     pub fn has_result(&self) -> bool {
         match self {
@@ -239,7 +258,7 @@ impl Action {
         }
     }
 
-    /// Whether it writes the stored value again, which may be far longer than the action itself.
+    /// Returns whether the action rewrites the key's stored value, which may be far larger than the action itself.
     #[inline]
     fn rewrites_value(&self) -> bool {
         match self {
@@ -248,7 +267,7 @@ impl Action {
         }
     }
 
-    /// The level that a build needs to read it.
+    /// Returns the feature level that a build needs in order to decode this action.
     #[must_use]
     #[inline]
     pub fn level(&self) -> Level {
@@ -259,15 +278,18 @@ impl Action {
         }
     }
 
-    /// Whether it is more than a plain put or delete.
+    /// Returns whether the action is anything other than a plain put or delete.
     #[must_use]
     pub fn is_extended(&self) -> bool {
         !matches!(self, Self::Put(_) | Self::Delete)
     }
 }
 
-/// Rewords the refusal by which an older node answers a correct request for something new. Such a request is encoded so
-/// that it looks wrong to that node, which would otherwise ignore the new field.
+/// Rewrites the misleading error that an older node returns for a valid request that uses a newer feature. Other errors
+/// are returned unchanged.
+///
+/// These requests are deliberately encoded to look invalid to an older node, which would otherwise silently ignore the
+/// new field.
 #[must_use]
 pub fn explain_older_refusal(error: Error) -> Error {
     let says = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
@@ -282,90 +304,94 @@ pub fn explain_older_refusal(error: Error) -> Error {
         .with_outcome(error.outcome())
 }
 
-/// The condition of a write, which is checked when it is applied.
+/// The precondition of a write, checked when the write is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// There is no condition.
+    /// The write is unconditional.
     #[default]
     Always,
-    /// The key is absent.
+    /// The key must not exist.
     Absent,
-    /// The key's revision is this one.
+    /// The key's current revision must equal the given revision.
     RevisionIs(Revision),
 }
 
-/// The outcome of a command.
+/// The result of applying a command to a shard's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandOutcome {
-    /// The write was done, either now or when it was first sent.
+    /// The write was applied, either now or on an earlier attempt.
     Written {
-        /// The revision of the write; 0 if it changed nothing (the delete of an absent key).
+        /// The revision of the write, or 0 if it changed nothing because it deleted a key that didn't exist.
         revision: Revision,
         /// The state of the key before the write.
         previous: Previous,
     },
-    /// The condition did not hold.
+    /// The write's condition did not hold, so nothing was changed.
     Conflict {
-        /// The key's revision; 0 if it is absent.
+        /// The key's current revision, or 0 if the key doesn't exist.
         current: Revision,
     },
-    /// The increment was done, either now or when it was first sent.
+    /// The increment was applied, either now or on an earlier attempt.
     Incremented {
-        /// The revision of the write.
+        /// The revision at which the counter was incremented.
         revision: Revision,
-        /// The new number.
+        /// The counter's value after the increment.
         number: i64,
     },
-    /// The increment changed nothing.
+    /// The increment failed for the given reason, and changed nothing.
     IncrementFailed(IncrementError),
-    /// The outcome of a transaction.
+    /// The outcome of a single-shard transaction.
     Transacted(Box<Transacted>),
-    /// Not done: the transaction would read too much.
+    /// The transaction was not applied, because it would read too much data.
     TooLarge,
-    /// The outcome of a step of a transaction over shards.
+    /// The outcome of a two-phase commit step.
     Stepped(Box<StepOutcome>),
-    /// Not done, and not remembered: a transaction over shards has locked a key.
+    /// The command was not applied, because a cross-shard transaction holds a lock on one of its keys. This outcome is
+    /// not cached in the session.
     Locked,
-    /// The shard's clock was set.
+    /// The `Time` command was applied to the shard's clock.
     ClockSet,
-    /// The revision at which each key of an expiry was deleted; 0 for those that stay.
+    /// For each key in an `Expire` command, the revision at which the key was deleted, or 0 if it was not deleted.
     Expired(Vec<Revision>),
-    /// The session was opened.
+    /// A session was opened with the given id.
     SessionOpened(SessionId),
-    /// The node's description was recorded, or was recorded already.
+    /// The node's description was recorded, or was already up to date.
     NodeDescribed,
-    /// The mark was applied. It changes nothing.
+    /// The checkpoint mark was applied. A mark doesn't modify the state.
     Marked,
-    /// The shard's state has the level, or had it already.
+    /// The shard's state was raised to the requested feature level, or was already there.
     LevelRaised,
-    /// The sessions take no more memory than was asked for.
+    /// The sessions now fit within the requested memory limit.
     Trimmed,
-    /// The shard goes on after a recovery.
+    /// The `Recover` command was applied, and the shard resumes operation.
     Recovered,
-    /// The shard is split, or what it has left of a split is gone. That may have been so before.
+    /// A command that splits the shard or cleans up after a split was applied, or was already in effect.
     Divided,
-    /// The note was taken, as far as it was news.
+    /// The backup or restore update was merged into the shard's record. Any stale parts were ignored.
     Noted(Box<Noted>),
-    /// Not done, and not remembered: a restore has closed the shard.
+    /// The command was not applied, because a restore has closed the shard to clients. This outcome is not cached in
+    /// the session.
     Closed,
-    /// Not done: the restore of these entries is over.
+    /// The restored entries were not written, because their restore is no longer running.
     RestoreOver,
-    /// The outcome of a change of the cluster.
+    /// The outcome of a [`ClusterCommand`].
     Cluster(ClusterOutcome),
-    /// Not done: the shard does not know the session. If the write was sent before, it may have been done then.
+    /// The write was not applied, because the shard doesn't know its session. An earlier attempt at the same write may
+    /// have been applied.
     SessionExpired,
-    /// Not done: the sequence is below the floor, so the client already has its answer.
+    /// The write was not applied, because its sequence number is below the session's floor, which means that the client
+    /// already has its response.
     BelowSessionFloor,
-    /// Not done: the session has 1,024 open writes.
+    /// The write was not applied, because its session already has 1,024 outstanding writes.
     SessionFull,
-    /// Not done: the key is not in this shard's arc.
+    /// The command was not applied, because the key is outside this shard's arc of the hash ring.
     NotInArc,
-    /// Not done: this kind of shard does not accept the command.
+    /// The command was not applied, because it is not valid for this kind of shard (meta or data).
     WrongShardKind,
 }
 
 impl CommandOutcome {
-    /// Drops the values that only an answer needs. The changes stay, for watches.
+    /// Drops the values that are only needed for the client's response. The changes are kept, since watches need them.
     pub fn drop_values(&mut self) {
         match self {
             Self::Written { previous: previous @ Previous::Entry(_), .. } => *previous = Previous::Unavailable,
@@ -383,12 +409,12 @@ impl CommandOutcome {
 /// The state of a key before a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// The write did not ask for it.
+    /// The write did not request the previous entry.
     NotAsked,
-    /// The key was absent.
+    /// The key did not exist before the write.
     Absent,
-    /// The key held this entry.
+    /// The key had this value and revision before the write.
     Entry(Entry),
-    /// The write asked for it, but the session no longer remembers it.
+    /// The write requested the previous entry, but the session no longer has it cached.
     Unavailable,
 }

@@ -1,10 +1,11 @@
-//! A map told as its difference from an older one, so that a change costs bytes in proportion to its size.
+//! Incremental shard map updates. A map is sent as a diff against an older version, so that an update's size is
+//! proportional to the change.
 //!
-//! A node notes for each row and each description the version at which it saw it change. So it can tell the changes
-//! since any version from its first map on, even one that it skipped.
+//! For each shard row and node description, a node records the map version at which it saw it change. It can therefore
+//! compute the diff since any version starting from its first map, even a version that it skipped.
 //!
-//! Invariant: changes give the sender's map, or nothing. A row never returns to an earlier value, since its epoch
-//! grows. A description can, so a hash of all descriptions goes with the changes.
+//! Invariant: applying a diff either reproduces the sender's map or fails. A row never returns to an earlier value,
+//! since its epoch only increases. A node description can, so the diff includes a hash of all descriptions.
 
 use std::collections::BTreeMap;
 
@@ -17,27 +18,28 @@ use crate::model::{
     types::{MapVersion, NodeId, ShardId},
 };
 
-/// The difference between a map and older ones.
+/// A diff that updates an older shard map to a newer version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapChanges {
-    /// The oldest version to which the changes apply.
+    /// The oldest map version to which this diff can be applied.
     pub since: MapVersion,
-    /// The new map, without the nodes and rows that have stayed the same.
+    /// The new shard map, with the unchanged nodes and rows omitted.
     pub changed: ShardMap,
-    /// The hash of all nodes of the new map.
+    /// The hash of all node descriptions in the new map, used to verify the result of applying the diff.
     pub nodes_hash: u64,
 }
 
 impl MapChanges {
-    /// The new map; `None` if the changes don't apply to this one. Then the whole map is needed.
+    /// Applies the diff to `map`, and returns the new map. Returns `None` if the diff doesn't apply, in which case the
+    /// full map is needed.
     pub(super) fn applied_to(&self, map: ShardMap) -> Option<ShardMap> {
         if map.version < self.since {
             return None;
         }
         let ShardMap { version, nodes, shards, mut members } = self.changed.clone();
 
-        // The changes list only the nodes and hosts that have changed. So both are merged with the old ones, and the
-        // standings say which nodes are gone.
+        // The diff only lists the nodes and hosts that changed. So merge both with the old lists, and use the member
+        // states to drop the removed nodes.
         members.hosts.0.extend(map.members.hosts.0);
         members.hosts.0.retain(|member, _| self.changed.members.standing(*member) != Standing::Removed);
         let mut nodes = merged(map.nodes, nodes, |node| node.node.0);
@@ -47,9 +49,9 @@ impl MapChanges {
     }
 }
 
-/// The items of both lists, ascending by id. A new item replaces an old one with its id.
+/// Merges two lists into one that is sorted by id. An item in `new` replaces the item with the same id in `old`.
 fn merged<T>(old: Vec<T>, mut new: Vec<T>, id: impl Fn(&T) -> u64) -> Vec<T> {
-    // The sort is stable and `dedup` keeps the first of equal items, so the new ones must come first.
+    // The sort is stable and `dedup` keeps the first of equal items, so the new items must come first.
     new.extend(old);
     new.sort_by_key(&id);
     new.dedup_by_key(|item| id(item));
@@ -62,10 +64,10 @@ fn hash(nodes: &[NodeDescription]) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// The versions at which the parts of a map have changed last.
+/// Tracks the map version at which each shard row and node description last changed, for computing shard map diffs.
 #[derive(Clone, Debug)]
 pub(super) struct MapHistory {
-    /// Changes up to this version are not known.
+    /// The map version at which tracking began. Changes up to and including this version are unknown.
     first: MapVersion,
     rows: BTreeMap<ShardId, MapVersion>,
     nodes: BTreeMap<NodeId, MapVersion>,
@@ -76,9 +78,9 @@ impl MapHistory {
         Self { first, rows: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 
-    /// The history with one more map.
+    /// Returns the history extended by the change from the `old` map to the `new` one. A recovery resets the history.
     pub(super) fn after(&self, old: &ShardMap, new: &ShardMap) -> Self {
-        // The versions that a recovery leaps over are those of the lost cluster, whose maps may have other rows.
+        // The versions that a recovery skips belong to the lost cluster, whose maps may have had different rows.
         if new.version.0.abs_diff(old.version.0) >= LEAP_MIN || new.recoveries() != old.recoveries() {
             return Self::new(new.version);
         }
@@ -91,7 +93,9 @@ impl MapHistory {
         history
     }
 
-    /// The changes of the newest map since a version, if they are known. Version 0 also stands for no map at all.
+    /// Returns the diff from version `since` to `map`, which must be the newest map. Returns `None` if the history
+    /// doesn't reach back that far, if the cluster is at level 1, or if `since` is 0, which can also mean that the
+    /// receiver has no map.
     pub(super) fn changes(&self, map: &ShardMap, since: MapVersion) -> Option<MapChanges> {
         if since < self.first || since == MapVersion(0) || map.members.level < Level::MEMBERS {
             return None;
@@ -101,7 +105,7 @@ impl MapHistory {
         let nodes = nodes.cloned().collect();
         let shards = rows.cloned().collect();
         let mut changed = ShardMap { version: map.version, nodes, shards, members: map.members.clone() };
-        // A member never changes its host, so that goes with its description.
+        // A member never changes hosts, so its host is only sent along with its description.
         changed.members.hosts.0.retain(|member, _| self.nodes.get(member).is_some_and(|at| *at > since));
         Some(MapChanges { since, changed, nodes_hash: hash(&map.nodes) })
     }
@@ -112,7 +116,7 @@ mod tests {
     use super::*;
     use crate::{membership::bootstrap::tests::record, model::shard_map::CheckedMap};
 
-    /// Maps of the versions 1 to 6. In each one more row has changed.
+    /// Returns shard maps with versions 1 to 6, each of which changes one more row.
     fn maps() -> Vec<ShardMap> {
         let mut map = record(4, 8, 3).layout();
         map.members.level = Level::MEMBERS;

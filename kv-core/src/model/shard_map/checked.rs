@@ -1,7 +1,7 @@
-//! A shard map that has been checked, with an index for lookups.
+//! A validated shard map with an index for lookups.
 //!
-//! Every map from outside is converted to a [`CheckedMap`] before it is used. Later, single rows may be replaced. A
-//! position is then found in the row with the highest epoch, or in none until a new map comes.
+//! Every map received from outside is converted to a [`CheckedMap`] before use. Individual rows may be replaced later.
+//! A position then resolves to the row with the highest epoch, or to no row at all until a new map arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,37 +14,40 @@ use crate::model::{
     types::{Epoch, META_SHARD, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };
 
-/// The error for an invalid map from outside. It says what is wrong.
+/// The error returned when a received shard map fails validation. The string describes the problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the shard map can't be right: {0}")]
 pub struct MapError(pub &'static str);
 
-/// A valid map. When it was made, its arcs covered the ring without overlap, and all its ids were known.
+/// A validated and indexed shard map. At construction, its arcs covered the hash ring without overlap, and all the ids
+/// it referred to were known.
 #[derive(Clone, Debug)]
 pub struct CheckedMap {
     map: ShardMap,
     index: MapIndex,
     history: MapHistory,
-    /// The map's own rows of shards whose row was replaced; `None` for shards that it did not have.
+    /// The original rows of the shards whose rows were replaced by `take_row`. The value is `None` if the map
+    /// originally didn't have the shard.
     replaced: BTreeMap<ShardId, Option<ShardRow>>,
 }
 
-/// Finds rows and nodes in a time that does not grow with their number.
+/// An index for looking up a shard map's rows and nodes in constant time.
 #[derive(Clone, Debug)]
 struct MapIndex {
-    /// The indexes of rows, ordered by arc.
+    /// Indexes into the map's rows, sorted by the start of each row's arc.
     by_arc: Vec<usize>,
-    /// The first positions of these arcs.
+    /// The first ring position of each arc, in the same order as `by_arc`.
     firsts: BucketIndex,
     shards: BucketIndex,
     nodes: BucketIndex,
 }
 
 impl CheckedMap {
-    /// Checks and indexes a map.
+    /// Validates and indexes a shard map.
     ///
     /// # Errors
-    /// If a node or shard is missing, duplicated or out of order, or the arcs don't cover the ring exactly once.
+    /// Fails if a node or shard is missing, duplicated or out of order, or if the arcs don't cover the ring exactly
+    /// once.
     pub fn new(map: ShardMap) -> Result<Self, MapError> {
         check_nodes(&map.nodes)?;
         if !map.shards.windows(2).all(|pair| pair[0].shard < pair[1].shard) {
@@ -71,43 +74,45 @@ impl CheckedMap {
         Ok(Self { index: MapIndex::new(&map), history: MapHistory::new(map.version), replaced: BTreeMap::new(), map })
     }
 
-    /// The map itself.
+    /// Returns the underlying shard map.
     #[must_use]
     pub fn map(&self) -> &ShardMap {
         &self.map
     }
 
-    /// The row whose arc contains a position. `None` only after a row with another arc was taken, until a new map is
-    /// taken.
+    /// Returns the row of the shard that owns a hash ring position. This can only be `None` after `take_row` inserted a
+    /// row with a different arc, and only until the next full map is installed.
     #[must_use]
     pub fn row_at(&self, position: Position) -> Option<&ShardRow> {
         let row = &self.map.shards[self.index.by_arc[self.index.firsts.at_most(position.0)?]];
         row.arc.filter(|arc| arc.contains(position)).map(|_| row)
     }
 
-    /// All replicas that a shard has or may have: those of its row, and those that a plan names.
+    /// Returns all replicas that a shard has or may have: those in its row, and those in its placement plan.
     pub fn replicas_of(&self, shard: ShardId) -> impl Iterator<Item = &ReplicaPlace> {
         let planned = self.map.members.plans.get(&shard).into_iter();
         let planned = planned.flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.row(shard).into_iter().flat_map(|row| &row.replicas).chain(planned)
     }
 
-    /// The row of a shard.
+    /// Returns a shard's row, or `None` if the shard is not in the map.
     #[must_use]
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {
         Some(&self.map.shards[self.row_index(shard)?])
     }
 
-    /// The description of a node.
+    /// Returns a node's description, or `None` if the node is not in the map.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeDescription> {
         Some(&self.map.nodes[self.index.nodes.find(node.0)?])
     }
 
-    /// Takes a row from a refusal, if it is newer. Returns whether it was taken.
+    /// Updates the map with a single row from an error response, if that row is newer than the current one. Returns
+    /// whether the map was updated.
     ///
     /// # Errors
-    /// If the row is invalid, or names a node that is not in the map. Then a new map is needed.
+    /// Fails if the row is invalid, or refers to a node that is not in the map. The caller then needs to fetch a new
+    /// map.
     pub fn take_row(&mut self, row: &ShardRow) -> Result<bool, MapError> {
         check_row(row)?;
         if row.replicas.iter().any(|place| self.node(place.node).is_none()) {
@@ -122,17 +127,17 @@ impl CheckedMap {
             }
         };
 
-        // Only the first replacement is noted. `with_changes` needs the row as the map had it, not one from an earlier
-        // refusal.
+        // Only record the first replacement. `with_changes` needs the row as it was in the full map, not a row from an
+        // earlier error response.
         self.replaced.entry(row.shard).or_insert(old);
         self.index = MapIndex::new(&self.map);
         Ok(true)
     }
 
-    /// Takes a map, if it is newer. Returns whether it was taken.
+    /// Replaces this map with `map` if that is newer. Returns whether it was replaced.
     ///
     /// # Errors
-    /// Those of [`CheckedMap::new`].
+    /// Fails if the new map is invalid, as in [`CheckedMap::new`].
     pub fn take_map(&mut self, map: &ShardMap) -> Result<bool, MapError> {
         if map.version <= self.map.version {
             return Ok(false);
@@ -141,42 +146,44 @@ impl CheckedMap {
         Ok(true)
     }
 
-    /// Checks the next map, and notes its changes.
+    /// Validates `map` as the successor of this map and returns it, with the changes between the two added to its
+    /// history.
     ///
     /// # Errors
-    /// Those of [`CheckedMap::new`].
+    /// Fails if the new map is invalid, as in [`CheckedMap::new`].
     pub fn followed_by(&self, map: ShardMap) -> Result<Self, MapError> {
         let mut fresh = Self::new(map)?;
         fresh.history = self.history.after(&self.map, &fresh.map);
-        // A row from a refusal may be newer than the map of a node that lags, so it is kept. One with another arc is
-        // not: it would leave a gap or an overlap in the new map.
+        // A row from an error response may be newer than a map from a lagging node, so keep it. The exception is a row
+        // with a different arc, which would leave a gap or an overlap in the new map.
         for row in self.replaced.keys().filter_map(|shard| self.row(*shard)) {
             if fresh.row(row.shard).is_some_and(|other| other.arc == row.arc) {
-                // A row that names an unknown node is refused, and the map's own row stays.
+                // If the row refers to an unknown node, it is rejected and the new map keeps its own row.
                 let _ = fresh.take_row(row);
             }
         }
         Ok(fresh)
     }
 
-    /// The changes that lead from a version to this map; `None` if the whole map must be told. Only for nodes, which
-    /// take no single rows.
+    /// Returns the diff from version `since` to this map, or `None` if the full map must be sent instead. Only for use
+    /// on nodes, which never replace individual rows.
     #[must_use]
     pub fn changes_since(&self, since: MapVersion) -> Option<MapChanges> {
         self.history.changes(&self.map, since)
     }
 
-    /// The map that changes make of this one, not checked yet; `None` if they don't apply, and the whole map is needed.
+    /// Applies a diff to this map, and returns the resulting map without validating it. Returns `None` if the diff
+    /// doesn't apply, in which case the full map is needed.
     #[must_use]
     pub fn with_changes(&self, changes: &MapChanges) -> Option<ShardMap> {
-        // The sender has computed the changes against its own rows, so those from refusals are taken out first.
+        // The sender computed the diff against its own rows, so first undo any rows that came from error responses.
         let own = |row: &ShardRow| self.replaced.get(&row.shard).cloned().unwrap_or_else(|| Some(row.clone()));
         let nodes = self.map.nodes.clone();
         let shards = self.map.shards.iter().filter_map(own).collect();
         changes.applied_to(ShardMap { version: self.map.version, nodes, shards, members: self.map.members.clone() })
     }
 
-    /// The place of a shard among the map's rows.
+    /// Returns the index of a shard's row in the map's list of rows.
     pub(crate) fn row_index(&self, shard: ShardId) -> Option<usize> {
         self.index.shards.find(shard.0)
     }
@@ -209,7 +216,7 @@ fn check_nodes(nodes: &[NodeDescription]) -> Result<(), MapError> {
     Ok(())
 }
 
-/// Checks a single row, without the rest of the map.
+/// Validates a single shard row, independently of the rest of the map.
 fn check_row(row: &ShardRow) -> Result<(), MapError> {
     if row.arc.is_none() != (row.shard == META_SHARD) {
         return Err(MapError("a shard has no arc, or the meta shard has one"));
@@ -239,8 +246,10 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// The arcs, ascending, with the indexes of their rows. A row that begins within one of a higher epoch is left out. One
-/// that only reaches into such a row stays: a shard keeps the beginning of its arc when it is split.
+/// Returns the rows' arcs in ascending order, each paired with the index of its row.
+///
+/// A row whose arc starts inside the arc of a row with a higher epoch is omitted. A row that merely extends into such
+/// an arc is kept, because a shard retains the beginning of its arc when it is split.
 fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
     arcs.sort();
@@ -248,7 +257,7 @@ fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
         return arcs;
     }
 
-    // Rows from refusals overlap others. The highest epoch is placed first, and so wins.
+    // Rows from error responses overlap other rows. Insert the highest epoch first, so that it wins.
     arcs.sort_by_key(|(_, index)| (std::cmp::Reverse(rows[*index].epoch), *index));
     let mut kept: BTreeMap<Position, (Arc, usize)> = BTreeMap::new();
     for (arc, index) in arcs {
@@ -344,7 +353,7 @@ mod tests {
         row.replicas[0].node = NodeId(9);
         assert!(checked.take_row(&row).is_err());
 
-        // A newer map with an older row does not replace a newer row.
+        // A newer map that contains an older row does not overwrite the newer row.
         let mut newer = map();
         newer.version = MapVersion(1);
         assert_eq!(checked.take_map(&newer), Ok(true));

@@ -1,13 +1,13 @@
-//! Finds a number among ascending ones in constant time, if they are spread evenly.
+//! Constant-time lookup in a sorted list of evenly distributed numbers.
 //!
-//! The high bits of a number select a bucket, and a binary search goes on within it. Arcs and ids are spread evenly, so
-//! a bucket has one or two numbers. At worst all share a bucket.
+//! The high bits of a number select a bucket, which is then binary searched. Arcs and ids are evenly distributed, so a
+//! bucket holds one or two numbers. In the worst case, all numbers share one bucket.
 
-/// Ascending numbers.
+/// A sorted list of numbers, bucketed by their high bits for constant-time lookups.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BucketIndex {
     numbers: Vec<u64>,
-    /// For each bucket: how many numbers are in the buckets before it.
+    /// For each bucket, the index in `numbers` at which the bucket starts.
     starts: Vec<u32>,
     shift: u32,
 }
@@ -16,12 +16,12 @@ impl BucketIndex {
     pub(super) fn new(numbers: Vec<u64>) -> Self {
         debug_assert!(numbers.is_sorted(), "the search within a bucket needs ascending numbers");
 
-        // There are at most two buckets for each number, and they span only the bits that the highest number uses.
+        // There are at most two buckets per number, and they only span the bits that the highest number uses.
         let highest = numbers.last().copied().unwrap_or(0);
         let bucket_bits = numbers.len().max(1).ilog2() + 1;
         let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(bucket_bits);
 
-        // The counts are shifted by one bucket, so that their running sums are the starts.
+        // The counts are offset by one bucket, so that their prefix sums are the bucket starts.
         let mut starts = vec![0; (highest >> shift) as usize + 2];
         for number in &numbers {
             starts[(number >> shift) as usize + 1] += 1;
@@ -32,16 +32,16 @@ impl BucketIndex {
         Self { numbers, starts, shift }
     }
 
-    /// The index of the greatest number that is not above this one.
+    /// Returns the index of the largest number that is less than or equal to `number`, if any.
     pub(super) fn at_most(&self, number: u64) -> Option<usize> {
         let number = number.min(*self.numbers.last()?);
         let bucket = (number >> self.shift) as usize;
         let (from, to) = (self.starts[bucket] as usize, self.starts[bucket + 1] as usize);
-        // If the bucket has no such number, the result is the last one of an earlier bucket.
+        // If the bucket has no such number, this yields the last number of an earlier bucket.
         (from + self.numbers[from..to].partition_point(|known| *known <= number)).checked_sub(1)
     }
 
-    /// The index of this number.
+    /// Returns the index of `number`, or `None` if it is not in the list.
     pub(super) fn find(&self, number: u64) -> Option<usize> {
         self.at_most(number).filter(|index| self.numbers[*index] == number)
     }

@@ -1,46 +1,50 @@
-//! Hosts: machines that run several members in one process, so that these fail together.
+//! Hosts: machines that run several cluster members in one process, so that those members fail together.
 //!
-//! A host has the id of its *first* member. Its *further* members name that id when they join, and never change it.
+//! A host is identified by the id of its *first* member. Its additional members specify that id when they join, and
+//! never change it.
 //!
-//! Invariant: no set of voters has two replicas on one host. A group's voters are always those of a plan, and the meta
-//! shard takes no other plans. Each half of a joint configuration counts by itself, so a replica can move within its host.
+//! Invariant: no set of voters has two replicas on the same host. A Raft group's voters always come from a placement
+//! plan, and the meta shard rejects plans that break this rule. The old and new voters of a joint configuration are
+//! considered separately, so a replica can move within its host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::types::NodeId;
 
-/// The host of each further member. Every other node is a host by its own id.
+/// Maps each additional member of a multi-member host to the host's id, which is the id of its first member. Every
+/// other node's host id is its own node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hosts(pub BTreeMap<NodeId, NodeId>);
 
 impl Hosts {
-    /// The host of a node.
+    /// Returns the id of the host on which a node runs.
     #[must_use]
     pub fn of(&self, node: NodeId) -> NodeId {
         self.0.get(&node).copied().unwrap_or(node)
     }
 
-    /// The hosts of some nodes, ascending and each once.
+    /// Returns the hosts of the given nodes, sorted and deduplicated.
     #[must_use]
     pub fn of_all(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         Vec::from_iter(nodes.into_iter().map(|node| self.of(node)).collect::<BTreeSet<_>>())
     }
 
-    /// The members that an id stands for, ascending: all of its host for a first member, and otherwise that one alone.
+    /// Returns the members that `id` represents, in ascending order. A host's first member represents all members on
+    /// that host, and any other member only represents itself.
     #[must_use]
     pub fn members(&self, id: NodeId) -> Vec<NodeId> {
         let further = self.0.iter().filter(|(_, host)| **host == id).map(|(member, _)| *member);
         std::iter::once(id).chain(further).collect()
     }
 
-    /// Whether one of `others` is on the host of `node`.
+    /// Returns whether any of `others` runs on the same host as `node`.
     #[must_use]
     pub fn shares(&self, node: NodeId, others: &[NodeId]) -> bool {
         let host = self.of(node);
         others.iter().any(|other| self.of(*other) == host)
     }
 
-    /// Whether each of these nodes is on another host.
+    /// Returns whether all of the given nodes run on different hosts.
     #[must_use]
     pub fn are_apart(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().enumerate().all(|(at, node)| !self.shares(*node, &nodes[..at]))

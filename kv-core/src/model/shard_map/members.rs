@@ -1,8 +1,8 @@
-//! The members of the cluster, as far as they differ from those of the founding: standings of nodes, and plans for
-//! replicas.
+//! The membership state that has changed since bootstrap: the member states of nodes, and replica placement plans.
 //!
-//! A *plan* says which replicas a shard is to have. The meta shard makes it; the leader of the shard's group carries it
-//! out, one entry of the group's log after the other. The group's own configuration says how far it has come.
+//! A *plan* specifies the replicas that a shard should have. The meta shard creates the plan, and the shard's leader
+//! carries it out one Raft log entry at a time. The Raft group's own configuration shows how far the plan has
+//! progressed.
 
 use std::collections::BTreeMap;
 
@@ -17,90 +17,96 @@ use crate::model::{
     types::{MapVersion, NodeId, ReplicaId, ShardId},
 };
 
-/// The standing of a node in the cluster.
+/// A node's member state in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Standing {
-    /// It takes replicas and leaderships.
+    /// The node accepts replicas and leaderships.
     #[default]
     Active,
-    /// Its replicas and leaderships are moved to other nodes. It stays a member.
+    /// The node's replicas and leaderships are being moved to other nodes, but it remains a member.
     Draining,
-    /// It has been silent for so long that its replicas are made anew on other nodes.
+    /// The node has been unreachable for so long that its replicas are being rebuilt on other nodes.
     Dead,
-    /// It is being removed. Once it holds no replica, it is no member any more.
+    /// The node is being removed, and stops being a member once it holds no replicas.
     Leaving,
-    /// It was removed, and never comes back under its id.
+    /// The node was removed from the cluster, and can never return with the same id.
     Removed,
-    /// It takes replicas, and gets its share of those that other nodes have: it joined, or was emptied before.
+    /// The node accepts replicas, and is receiving its share from the other nodes because it just joined or was emptied
+    /// earlier.
     Filling,
 }
 
 impl Standing {
-    /// All standings.
+    /// All member states, in the order of their encoded values.
     pub const ALL: [Self; 6] = [Self::Active, Self::Draining, Self::Dead, Self::Leaving, Self::Removed, Self::Filling];
 
-    /// Whether the node takes new replicas.
+    /// Returns whether a node in this state accepts new replicas.
     #[must_use]
     pub fn takes_replicas(self) -> bool {
         matches!(self, Self::Active | Self::Filling)
     }
 }
 
-/// The replicas that a shard is to have.
+/// A placement plan: the set of replicas that a shard should end up with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Its number: the version of the map that first had it.
+    /// The plan's number, which is the version of the first shard map that contained the plan.
     pub number: MapVersion,
-    /// These replicas are to vote, and no others are to be there. The first is the preferred leader.
+    /// The target voters, with the preferred leader first. Once the plan is complete, the shard has no other replicas.
     pub replicas: Vec<ReplicaPlace>,
-    /// Other replicas that may be there until the plan is carried out, besides those of the shard's row.
+    /// Replicas that may exist until the plan is complete, in addition to the target voters and the replicas in the
+    /// shard's row.
     pub others: Vec<ReplicaPlace>,
 }
 
-/// The members, as far as they differ from those of the founding.
+/// The cluster's membership state, recorded as its differences from the initial state at bootstrap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// The cluster's level.
+    /// The cluster's feature level.
     pub level: Level,
-    /// Nodes that are not active.
+    /// The member state of every node that is not `Active`.
     pub standings: BTreeMap<NodeId, Standing>,
-    /// Plans that are being carried out.
+    /// The placement plans in progress, by shard.
     pub plans: BTreeMap<ShardId, Plan>,
-    /// Replicas that were removed from their groups and may still be on their nodes, which must remove them.
+    /// Replicas that were removed from their Raft groups but may still exist on disk, each with the node that must
+    /// delete it.
     pub removed: BTreeMap<ReplicaId, NodeId>,
-    /// Splits that are under way, by the shard that is split. The new shard has a row once the old one's arc is cut.
+    /// The splits in progress, by parent shard. The child shard gets a row in the map once the parent's arc has been
+    /// split.
     pub splits: BTreeMap<ShardId, Split>,
-    /// The cluster was upgraded from the first level. It replaces no node and splits no shard by itself until a person
-    /// accepts.
+    /// Whether the cluster was upgraded from level 1 and is waiting for an operator's approval. Until then, it doesn't
+    /// replace nodes or split shards automatically.
     pub awaits_acceptance: bool,
-    /// The members that share a machine.
+    /// Which members run on the same host.
     pub hosts: Hosts,
 }
 
 const FLAG_AWAITS_ACCEPTANCE: u8 = 1;
-/// The hosts follow. A map without further members is encoded as in release 0.1.1.
+/// Flag indicating that the encoded host mapping follows. A map without multi-member hosts keeps the encoding of
+/// release 0.1.1.
 const FLAG_HOSTS: u8 = 2;
 
 impl Members {
-    /// The standing of a node.
+    /// Returns a node's member state, which defaults to `Active`.
     #[must_use]
     pub fn standing(&self, node: NodeId) -> Standing {
         self.standings.get(&node).copied().unwrap_or_default()
     }
 
-    /// Whether a shard is being split, or was just split off.
+    /// Returns whether a shard is the parent or the child of a split in progress.
     #[must_use]
     pub fn is_splitting(&self, shard: ShardId) -> bool {
         self.splits.contains_key(&shard) || self.splits.values().any(|split| split.child == shard)
     }
 
-    /// Whether a split keeps the shard's replicas where they are. One that is still being prepared gives way to a plan.
+    /// Returns whether a split prevents the shard's replicas from being moved. A split that is still being prepared
+    /// doesn't, since a placement plan cancels it.
     #[must_use]
     pub fn is_pinned(&self, shard: ShardId) -> bool {
         self.splits.iter().any(|(parent, split)| split.is_prepared() && (*parent == shard || split.child == shard))
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded membership state to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, u64::from(self.level.0));
         put_varint(out, self.standings.len() as u64);
@@ -138,10 +144,10 @@ impl Members {
         }
     }
 
-    /// Reads what [`Members::encode`] wrote.
+    /// Decodes membership state written by [`Members::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let level = Level::decode(reader)?;
         let standings = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), decode_member_state(reader)?)))?;
@@ -154,7 +160,7 @@ impl Members {
         if flags & FLAG_HOSTS != 0 {
             hosts.0 = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), NodeId(reader.varint()?))))?;
         }
-        // This refuses unknown flags, and the flag for hosts without any host.
+        // This rejects unknown flags, and a hosts flag with an empty host mapping.
         if flags & !FLAG_AWAITS_ACCEPTANCE != u8::from(!hosts.0.is_empty()) * FLAG_HOSTS {
             return Err(CodecError("known flags of the members"));
         }
@@ -172,30 +178,31 @@ impl Members {
 }
 
 impl Plan {
-    /// Appends its encoding.
+    /// Appends the encoded plan to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.number.0);
         encode_places(&self.replicas, out);
         encode_places(&self.others, out);
     }
 
-    /// Reads what [`Plan::encode`] wrote.
+    /// Decodes a plan written by [`Plan::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let number = MapVersion(reader.varint()?);
         Ok(Self { number, replicas: decode_places(reader)?, others: decode_places(reader)? })
     }
 }
 
-/// Decodes a standing.
+/// Decodes a node's member state from a single byte.
 pub(crate) fn decode_member_state(reader: &mut Reader) -> Result<Standing, CodecError> {
     let byte = usize::from(reader.u8()?);
     Standing::ALL.get(byte).copied().ok_or(CodecError("a known standing"))
 }
 
-/// Decodes pairs whose keys rise, so that one map has one encoding.
+/// Decodes a map from a count followed by key-value pairs. The keys must be strictly ascending, so that each map has a
+/// single encoding.
 fn decode_map<K: Ord, V>(
     reader: &mut Reader,
     item_bytes_min: usize,

@@ -1,7 +1,8 @@
-//! The shard map: the nodes of the cluster, and the replicas of each arc. Every node and client has a copy.
+//! The shard map, which lists the cluster's nodes and the replicas for each arc of the hash ring. Every node and client
+//! has a copy.
 //!
-//! Invariant: a [`ShardMap`] decides nothing. It is a hint that says where to ask. The shard's own replicated state
-//! decides which keys it holds: the shard checks arc and epoch when it applies a write and when it answers a read.
+//! Invariant: a [`ShardMap`] is never authoritative. It is only a routing hint. A shard's own replicated state
+//! determines which keys it owns, and the shard checks the arc and epoch whenever it applies a write or serves a read.
 
 mod changes;
 mod checked;
@@ -25,55 +26,56 @@ pub use members::{Members, Plan, Standing};
 pub use rows::{ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardRow};
 pub use split::{DroppedChild, Split};
 
-/// The whole map: nodes and shards, at one version.
+/// One version of the cluster's routing table, listing all nodes and shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardMap {
-    /// Grows with every change.
+    /// The map's version, which increases with every change.
     pub version: MapVersion,
-    /// All nodes, ascending by id.
+    /// All nodes in the cluster, sorted by id.
     pub nodes: Vec<NodeDescription>,
-    /// All shards, ascending by id; the meta shard is first.
+    /// All shards, sorted by id. The meta shard comes first.
     pub shards: Vec<ShardRow>,
-    /// Changes of the members since the founding.
+    /// The membership changes since the cluster was bootstrapped.
     pub members: Members,
 }
 
 impl ShardMap {
-    /// The number of recoveries that the map has behind it. Epochs count them, since the version leaps with the clock.
+    /// Returns how many recoveries from quorum loss the map has gone through. The count is derived from the shard
+    /// epochs, because a recovery bumps the map version based on the clock.
     pub(crate) fn recoveries(&self) -> u64 {
         self.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_BUMP
     }
 
-    /// The description of a node.
+    /// Returns a node's description, or `None` if the node is not in the map.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeDescription> {
         self.nodes.binary_search_by_key(&node, |known| known.node).ok().map(|index| &self.nodes[index])
     }
 
-    /// The zone of a node, which is that of its host; empty if it names none.
+    /// Returns a node's zone, which is the zone of its host. Returns an empty string if the host has no zone.
     #[must_use]
     pub fn zone_of(&self, node: NodeId) -> &str {
         self.node(self.members.hosts.of(node)).map_or("", |host| &host.zone)
     }
 
-    /// Whether two nodes name the same zone.
+    /// Returns whether two nodes are in the same named zone.
     #[must_use]
     pub fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
         let zone = self.zone_of(one);
         !zone.is_empty() && zone == self.zone_of(other)
     }
 
-    /// The row of a shard.
+    /// Returns a shard's row, or `None` if the shard is not in the map.
     #[must_use]
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {
         self.shards.binary_search_by_key(&shard, |row| row.shard).ok().map(|index| &self.shards[index])
     }
 
-    /// Encodes the map.
+    /// Encodes the shard map to bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        // A map without changes of members keeps format 1, which release 0.1.0 can read.
+        // A map without membership changes keeps format 1, which release 0.1.0 can read.
         let has_members = self.members != Members::default();
         put_u8(&mut out, if has_members { FORMAT_WITH_MEMBERS } else { FORMAT });
         put_varint(&mut out, self.version.0);
@@ -91,10 +93,11 @@ impl ShardMap {
         out.into()
     }
 
-    /// Reads what [`ShardMap::encode`] wrote. Use [`CheckedMap::new`] to check whether it is complete.
+    /// Decodes a shard map written by [`ShardMap::encode`]. This doesn't check that the map is complete, so validate it
+    /// with [`CheckedMap::new`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;

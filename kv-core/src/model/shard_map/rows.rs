@@ -1,61 +1,63 @@
-//! The parts of a map: arcs, the descriptions of nodes, and the rows of shards.
+//! The building blocks of a shard map: arcs, node descriptions and shard rows.
 
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
     types::{Epoch, Incarnation, NodeId, Position, ReplicaId, ShardId},
 };
 
-/// Longest address or zone name, in bytes.
+/// Maximum length of an address or zone name, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 300;
 
-/// Most replicas in a list of a plan. A longer one does not decode.
+/// Maximum number of replicas in an encoded replica list, such as that of a placement plan. A longer list fails to
+/// decode.
 const PLACES_MAX: usize = 256;
 
-/// A range of the ring: all positions from `first` to `last`, both included.
+/// An inclusive range of hash ring positions, from `first` to `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Arc {
-    /// The lowest position.
+    /// The lowest ring position in the arc.
     pub first: Position,
-    /// The highest position.
+    /// The highest ring position in the arc.
     pub last: Position,
 }
 
 impl Arc {
-    /// The last position of the lower half. A split cuts behind it.
+    /// Returns the last position of the arc's lower half. A split divides the arc just after this position.
     #[must_use]
     #[doc(hidden)]
     pub fn middle(self) -> Position {
         Position(self.first.0 + (self.last.0 - self.first.0) / 2)
     }
 
-    /// All positions.
+    /// The arc that covers the whole hash ring.
     pub const RING: Self = Self { first: Position(0), last: Position(u64::MAX) };
 
-    /// The beginning of this arc, as far as it lies in another; `None` if the other lacks its first position.
+    /// Returns the leading part of this arc that lies within `other`, or `None` if `other` doesn't contain this arc's
+    /// first position.
     #[must_use]
     pub fn beginning_in(self, other: Self) -> Option<Self> {
         other.contains(self.first).then(|| Self { last: self.last.min(other.last), ..self })
     }
 
-    /// Whether another arc is the beginning of this one, or all of it.
+    /// Returns whether `other` is a prefix of this arc, or equal to it.
     #[must_use]
     pub fn begins_with(self, other: Self) -> bool {
         other.first == self.first && self.contains(other.last)
     }
 
-    /// The positions of this arc behind another; `None` if there are none.
+    /// Returns the part of this arc that comes after the end of `other`, or `None` if that part is empty.
     #[must_use]
     pub fn behind(self, other: Self) -> Option<Self> {
         (other.last < self.last).then(|| Self { first: self.first.max(other.last.next()), ..self })
     }
 
-    /// Whether the arc contains this position.
+    /// Returns whether the arc contains `position`.
     #[must_use]
     pub const fn contains(&self, position: Position) -> bool {
         self.first.0 <= position.0 && position.0 <= self.last.0
     }
 
-    /// Whether both arcs have a position in common.
+    /// Returns whether the two arcs have at least one position in common.
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
         self.first <= other.last && other.first <= self.last
@@ -65,28 +67,28 @@ impl Arc {
 /// The description of a node, as recorded in the meta shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDescription {
-    /// The node.
+    /// The node's id.
     pub node: NodeId,
-    /// The incarnation of its data directory.
+    /// The random id of the node's data directory.
     pub incarnation: Incarnation,
-    /// Its address for peers: `host:port`, where the host is a name or an IP address.
+    /// The address at which peers reach the node, as `host:port`. The host is a name or an IP address.
     pub peer_address: String,
-    /// Its address for clients. Empty until the node has announced it.
+    /// The address at which clients reach the node. Empty until the node has announced it.
     pub client_address: String,
-    /// Its failure domain. An empty zone means that the node is a failure domain of its own.
+    /// The node's failure domain. If empty, the node counts as its own failure domain.
     pub zone: String,
-    /// Its share of the load relative to the other nodes; at least 1.
+    /// The node's share of the load relative to the other nodes. At least 1.
     pub weight: u32,
 }
 
 impl NodeDescription {
-    /// Number of bytes of its addresses and zone.
+    /// Returns the combined length of the node's addresses and zone name, in bytes.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         self.peer_address.len() + self.client_address.len() + self.zone.len()
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded node description to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.node.0);
         put_u128(out, self.incarnation.0);
@@ -96,10 +98,10 @@ impl NodeDescription {
         put_varint(out, u64::from(self.weight));
     }
 
-    /// Reads what [`NodeDescription::encode`] wrote.
+    /// Decodes a node description written by [`NodeDescription::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged, or a text is longer than [`ADDRESS_BYTES_MAX`].
+    /// Fails if the bytes are corrupt, or an address or zone name is longer than [`ADDRESS_BYTES_MAX`].
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let node = NodeId(reader.varint()?);
         let incarnation = Incarnation(reader.u128()?);
@@ -121,51 +123,51 @@ impl NodeDescription {
 /// A replica of a shard, and the node that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaPlace {
-    /// The replica.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// Its node.
+    /// The node that holds the replica.
     pub node: NodeId,
 }
 
-/// One shard in the map: its arc and its replicas.
+/// A shard's entry in the shard map, with its arc of the hash ring and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRow {
-    /// The shard.
+    /// The shard's id.
     pub shard: ShardId,
-    /// Its arc; `None` for the meta shard.
+    /// The arc of the hash ring that the shard owns, or `None` for the meta shard.
     pub arc: Option<Arc>,
-    /// The version of this row: grows with every change of the arc or the replicas.
+    /// The version of this row, which increases whenever the shard's arc or replicas change.
     pub epoch: Epoch,
-    /// Its replicas. The first is the preferred leader.
+    /// The shard's replicas, with the preferred leader first.
     pub replicas: Vec<ReplicaPlace>,
 }
 
 impl ShardRow {
-    /// The node that should lead the shard.
+    /// Returns the node that should lead the shard.
     #[must_use]
     pub fn preferred_leader(&self) -> Option<NodeId> {
         self.replicas.first().map(|place| place.node)
     }
 
-    /// The name of [`Self::preferred_leader`] in release 0.1.0, for programs that were written for it.
+    /// The name of [`Self::preferred_leader`] in release 0.1.0, kept for source compatibility.
     #[must_use]
     pub fn owner(&self) -> Option<NodeId> {
         self.preferred_leader()
     }
 
-    /// The nodes of its replicas, the preferred leader first.
+    /// Returns the nodes that hold the shard's replicas, with the preferred leader first.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.replicas.iter().map(|place| place.node).collect()
     }
 
-    /// The replica on this node, if there is one.
+    /// Returns the id of the shard's replica on `node`, if there is one.
     #[must_use]
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
         self.replicas.iter().find(|place| place.node == node).map(|place| place.replica)
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded shard row to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.shard.0);
         put_u8(out, u8::from(self.arc.is_some()));
@@ -177,10 +179,10 @@ impl ShardRow {
         encode_places(&self.replicas, out);
     }
 
-    /// Reads what [`ShardRow::encode`] wrote.
+    /// Decodes a shard row written by [`ShardRow::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let shard = ShardId(reader.varint()?);
         let arc = if reader.bool()? {
@@ -196,7 +198,7 @@ impl ShardRow {
     }
 }
 
-/// Appends places of replicas.
+/// Appends a list of replicas to `out`, as a count followed by pairs of replica id and node id.
 pub(crate) fn encode_places(places: &[ReplicaPlace], out: &mut Vec<u8>) {
     put_varint(out, places.len() as u64);
     for place in places {
@@ -205,7 +207,7 @@ pub(crate) fn encode_places(places: &[ReplicaPlace], out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes what [`encode_places`] wrote.
+/// Decodes a list of replicas written by [`encode_places`].
 pub(crate) fn decode_places(reader: &mut Reader) -> Result<Vec<ReplicaPlace>, CodecError> {
     let count = reader.count(2)?;
     if count > PLACES_MAX {

@@ -1,4 +1,4 @@
-//! A split of a shard: a part of its arc goes to a new shard.
+//! Shard splits, in which part of a parent shard's arc moves to a new child shard.
 
 use crate::model::{
     codec::{CodecError, Reader, put_u64, put_u128, put_varint},
@@ -9,29 +9,32 @@ use crate::model::{
     types::{Epoch, NodeId, Position, ShardId},
 };
 
-/// A split that is under way.
+/// A shard split that is in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Split {
-    /// The new shard.
+    /// The id of the child shard that the split creates.
     pub child: ShardId,
-    /// Its first position. It gets the arc from here to the end of the other shard's.
+    /// The split point. The child shard owns the ring positions from here to the end of the parent's arc.
     pub cut: Position,
-    /// The epoch of both shards' rows after the split.
+    /// The epoch that the parent's and the child's map rows have after the split.
     pub epoch: Epoch,
-    /// The new shard's replicas, the preferred leader first. Each is on a node that has one of the other shard.
+    /// The child shard's replicas, with the preferred leader first. Each is on a node that also holds a replica of the
+    /// parent.
     pub replicas: Vec<ReplicaPlace>,
-    /// Nodes that have copied what the new shard will hold, ascending. The split waits for a majority of its nodes.
+    /// The nodes that finished copying the child shard's data, sorted by id. The split waits for a majority of the
+    /// child's nodes.
     pub ready: Vec<NodeId>,
 }
 
 impl Split {
-    /// Whether a majority of its nodes is ready. Only then the shard's leader may cut the arc.
+    /// Returns whether a majority of the child shard's nodes have copied its data. Only then may the parent's leader
+    /// split the arc.
     #[must_use]
     pub fn is_prepared(&self) -> bool {
         2 * self.ready.len() > self.replicas.len()
     }
 
-    /// Appends its encoding.
+    /// Appends the encoded split to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.child.0);
         put_u64(out, self.cut.0);
@@ -41,10 +44,10 @@ impl Split {
         self.ready.iter().for_each(|node| put_varint(out, node.0));
     }
 
-    /// Reads what [`Split::encode`] wrote.
+    /// Decodes a split written by [`Split::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the bytes are corrupt.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let child = ShardId(reader.varint()?);
         let cut = Position(reader.u64()?);
@@ -60,27 +63,28 @@ impl Split {
         Ok(Self { child, cut, epoch, replicas, ready })
     }
 
-    /// An estimate of its encoded bytes, never too low.
+    /// Returns an upper bound on the split's encoded size in bytes.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         50 + 30 * self.replicas.len()
     }
 }
 
-/// The records that a shard has of a split child, which it drops all at once.
+/// Describes the records that a parent shard still holds for a split child, so that the parent can drop them all in one
+/// step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DroppedChild {
-    /// The child. The sessions that were copied for it have this id in their keys.
+    /// The child shard's id. The sessions that were copied for the child have this id in their storage keys.
     pub shard: ShardId,
-    /// Its arc at the split.
+    /// The child shard's arc at the time of the split.
     pub arc: Arc,
-    /// The records' part of the parent's digest.
+    /// The dropped records' contribution to the parent shard's state digest.
     pub sum: u128,
-    /// Their number.
+    /// Number of records being dropped.
     pub records: u64,
-    /// Bytes of their keys and values.
+    /// Total size of the dropped records' keys and values, in bytes.
     pub bytes: u64,
-    /// The same for the entries of users alone.
+    /// Total size of the dropped keys and values in bytes, counting only user data.
     pub data_bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The commands on a partition, and their results.
+//! The commands that operate on a topic partition, and their results.
 
 use bytes::Bytes;
 
@@ -13,166 +13,180 @@ use crate::model::{
     types::{Revision, Ttl, VALUE_BYTES_MAX, Value},
 };
 
-/// Most offsets that a command names or hands out; more are refused. It also deletes at most so many old messages.
+/// Maximum number of offsets that a topic command may refer to or deliver. A command with more is rejected. This also
+/// limits how many old messages one command deletes.
 pub const OFFSETS_MAX: usize = 128;
-/// Most bytes of a deduplication id; a longer one is refused.
+/// Maximum size of a deduplication id in bytes. A larger id is rejected.
 pub const ID_BYTES_MAX: usize = 128;
-/// Most bytes of the reason of a failure; a longer one is cut.
+/// Maximum size of a delivery's failure reason in bytes. `Failure::because` truncates a longer reason, and a command
+/// that carries one is rejected.
 pub const REASON_BYTES_MAX: usize = 200;
-/// Most bytes of a delayed message, which must fit into its timer; a longer one is refused.
+/// Maximum size of a delayed message in bytes, so that it fits in its timer record. A larger message is rejected.
 pub const DELAYED_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 
-/// A command on one partition.
+/// A command that operates on one partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicCommand {
-    /// The partition.
+    /// The topic partition to operate on.
     pub partition: Partition,
-    /// The id that the topic must have; 0 for any.
+    /// The expected id of the topic, or 0 to accept any id.
     pub topic_id: u64,
-    /// The action.
+    /// The operation to perform on the partition.
     pub action: TopicAction,
 }
 
-/// The action of a command.
+/// The operation that a topic command performs on its partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopicAction {
-    /// Stores all these messages at the next offsets, or none.
+    /// Atomically appends the given messages at the partition's next offsets.
     Append(Vec<Value>),
-    /// The same with a delay, or a deduplication id.
+    /// Atomically appends messages like `Append`, with an optional delay and deduplication id.
     Publish(Publishing),
-    /// Hands out messages that are due again, and new ones. It adds the group if that is new.
+    /// Delivers messages to a consumer, both those due for redelivery and new ones. Creates the consumer group if it
+    /// doesn't exist.
     Claim {
-        /// The group.
+        /// The consumer group for which to claim messages.
         group: Name,
-        /// Most messages; 0 only adds the group.
+        /// Maximum number of messages to claim. A count of 0 only creates the consumer group.
         count: u32,
-        /// No other claim gets them for so long.
+        /// The visibility timeout: how long the claimed messages are hidden from other claims.
         visibility: Ttl,
     },
-    /// Ends or extends all these deliveries of a group, or none.
+    /// Atomically settles or extends the given deliveries of a consumer group.
     Ack(Name, Vec<Settlement>),
-    /// Ends all these deliveries of a group as failed, or none. Each has its offset, and the token of its claim.
+    /// Atomically marks the given deliveries of a consumer group as failed. Each delivery is identified by its offset
+    /// and claim token.
     Fail(Name, Vec<(u64, u64)>, Failure),
-    /// Gives those of these offsets that are dead for a group new attempts, as far as it has room for pending ones.
+    /// Requeues a consumer group's dead-lettered messages at the given offsets with new attempts, up to the group's
+    /// limit on pending messages. Offsets that are not dead-lettered are ignored.
     RetryDead(Name, Vec<u64>),
-    /// Settles those of these offsets that are dead for a group.
+    /// Discards a consumer group's dead-lettered messages at the given offsets, marking them as settled. Offsets that
+    /// are not dead-lettered are ignored.
     DiscardDead(Name, Vec<u64>),
-    /// Removes a group, if it is there. A queue then deletes the messages that only this group has kept.
+    /// Removes a consumer group if it exists. A queue then deletes the messages that were only retained for this group.
     RemoveGroup(Name),
-    /// Sets the limits. Stored messages keep their time to live.
+    /// Sets the partition's limits. Messages that are already stored keep their TTL.
     Configure(Limits),
-    /// Sets the backoff and the window of deduplication.
+    /// Sets the retry backoff and the deduplication window.
     Tune(Tuning),
-    /// Lets a group begin again at an earlier offset. From there on it forgets its pending and its dead messages.
+    /// Rewinds a consumer group to an earlier offset. The group drops its pending and dead-letter records from that
+    /// offset onwards.
     Rewind(Name, u64),
-    /// Settles a group's messages below this offset, except dead ones and those that a consumer has. Its retries in timers
-    /// and in its return queue need a `Cancel`.
+    /// Settles all of a consumer group's messages below the given offset, except those that are dead-lettered or held
+    /// by a consumer. Retries waiting in timers or in the group's return queue need a separate `Cancel`.
     Skip(Name, u64),
-    /// Deletes the oldest stored messages below this offset, at most [`OFFSETS_MAX`].
+    /// Deletes the oldest stored messages below the given offset, up to [`OFFSETS_MAX`] per command.
     Purge(u64),
-    /// Deletes delayed messages and retries.
+    /// Deletes delayed messages and pending retries.
     Cancel {
-        /// Retries of messages from this offset on stay.
+        /// The exclusive upper bound on the offsets whose retries are cancelled. Retries at or above this offset are
+        /// kept.
         end: u64,
-        /// The places in which they wait.
+        /// The timers and return queue entries that hold the delayed messages and retries to delete.
         slots: Vec<Slot>,
     },
-    /// Only goes on deleting settled messages, as every command does first.
+    /// Continues deleting settled messages, and does nothing else. Every other command also does this first.
     Sweep,
-    /// Deletes the head, after which every command is refused. The client deletes the other keys.
+    /// Deletes the partition's head record, after which every command is rejected. The client deletes the partition's
+    /// other keys.
     Close,
 }
 
-/// A publish with options.
+/// A batch of messages to publish, with an optional delay and deduplication id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publishing {
-    /// The messages.
+    /// The messages to publish.
     pub messages: Vec<Value>,
-    /// They get their offsets only after this time.
+    /// An optional delay. The messages are only assigned their offsets once it has elapsed.
     pub delay: Option<Ttl>,
-    /// Within the topic's window, a further publish with this id stores nothing.
+    /// An optional deduplication id. Within the topic's deduplication window, another publish with the same id stores
+    /// nothing.
     pub id: Option<Bytes>,
 }
 
-/// The failure of an attempt.
+/// Describes a failed attempt to process a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Failure {
-    /// The time before the next attempt. Without it, the topic's backoff applies.
+    /// The delay before the next attempt. If `None`, the topic's backoff applies.
     pub pause: Option<Ttl>,
-    /// Whether the message is dead at once, whatever attempts it has left.
+    /// Whether to dead-letter the message immediately, even if it has attempts left.
     pub is_final: bool,
-    /// The group keeps this text if the message dies.
+    /// A description of the failure, which the consumer group stores if the message is dead-lettered.
     pub reason: Bytes,
 }
 
-/// A consumer's word on one delivery.
+/// A consumer's acknowledgement of one delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settlement {
-    /// The message.
+    /// The offset of the delivered message.
     pub offset: u64,
-    /// The token of the claim that delivered it.
+    /// The token of the claim that delivered the message.
     pub token: u64,
-    /// The fate of the delivery.
+    /// What should happen to the delivered message.
     pub verdict: Verdict,
 }
 
-/// The fate of a delivery.
+/// A consumer's decision on what should happen to a delivered message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The group has settled the message.
+    /// The message was processed, and is settled for the consumer group.
     Done,
-    /// The delivery has failed. The next one may begin after this time.
+    /// Processing failed. The message may be redelivered after the given delay.
     RetryAfter(Ttl),
-    /// The consumer keeps it for this time from now.
+    /// The consumer is still processing the message, and keeps it for the given duration from now.
     Extend(Ttl),
-    /// The consumer has not tried. The message is due at once, and the delivery counts as no attempt.
+    /// The consumer did not try to process the message. It is available again immediately, and the delivery doesn't
+    /// count as an attempt.
     Release,
 }
 
-/// The result of a command that was done.
+/// The result of a successful topic command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopicResult {
-    /// The offset of the first message.
+    /// The result of `Append`: the offset assigned to the first message.
     Appended(u64),
-    /// Of a publish with options.
+    /// The result of a `Publish` action.
     Published(Publication),
-    /// The deliveries, perhaps none.
+    /// The result of `Claim`: the claimed deliveries, which may be empty.
     Claimed(Box<Claimed>),
-    /// Of all other actions.
+    /// The result of any action other than `Append`, `Publish` or `Claim`.
     Done {
-        /// The number of deliveries, messages or groups that it has changed.
+        /// Number of deliveries, messages or consumer groups that the command changed.
         count: u32,
-        /// Whether the queue has more settled messages to delete. Any further command goes on with that.
+        /// Whether the queue has more settled messages to delete. Any subsequent command continues the deletion.
         needs_sweep: bool,
     },
 }
 
-/// The result of a publish with options.
+/// The result of publishing messages with a delay or deduplication id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publication {
-    /// The offset of the first message. A delayed one will get this offset, or a higher one.
+    /// The offset of the first published message. If the messages are delayed, this is a lower bound on the offset that
+    /// the first will get.
     pub offset: u64,
-    /// Whether the messages wait in timers.
+    /// Whether the messages are delayed, and are waiting in timers.
     pub is_delayed: bool,
-    /// Whether an earlier publish had the same id. This is its result then, and nothing new is stored.
+    /// Whether an earlier publish had the same deduplication id. If so, nothing new was stored, and this is the earlier
+    /// publish's result.
     pub is_duplicate: bool,
 }
 
-/// The deliveries of one claim.
+/// The messages delivered to a consumer by one claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claimed {
-    /// Names them in an `Ack`. It is never 0.
+    /// The claim token, which identifies these deliveries in an `Ack`. Never 0.
     pub token: u64,
-    /// The messages were written before this revision. A later one is of another topic with the same name.
+    /// The claimed messages were written before this revision. A message with a later revision belongs to a different
+    /// topic with the same name.
     pub revision: Revision,
-    /// Each offset, with the number of its deliveries including this one.
+    /// The offset of each claimed message, with its delivery count including this delivery.
     pub deliveries: Vec<(u64, u32)>,
-    /// Whether another claim would get something.
+    /// Whether more messages are available for another claim.
     pub has_more: bool,
 }
 
 impl TopicAction {
-    /// The group that it is about.
+    /// Returns the consumer group that the action applies to, if any.
     #[must_use]
     pub fn group(&self) -> Option<&Name> {
         match self {
@@ -188,7 +202,7 @@ impl TopicAction {
         }
     }
 
-    /// The messages that it brings, if it publishes.
+    /// Returns the messages that the action publishes, or `None` if it is not `Append` or `Publish`.
     #[must_use]
     pub fn messages(&self) -> Option<&[Value]> {
         match self {
@@ -197,7 +211,7 @@ impl TopicAction {
         }
     }
 
-    /// The number of messages that it brings, names or asks for.
+    /// Returns the number of messages that the action publishes, refers to or requests.
     #[must_use]
     pub fn count(&self) -> usize {
         match self {
@@ -218,13 +232,13 @@ impl TopicAction {
         }
     }
 
-    /// Bytes of the messages that it brings.
+    /// Returns the total size in bytes of the messages that the action publishes.
     #[must_use]
     pub fn message_bytes(&self) -> usize {
         self.messages().unwrap_or_default().iter().map(|message| message.as_bytes().len()).sum()
     }
 
-    /// The level that it needs.
+    /// Returns the feature level that this action requires.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -241,7 +255,7 @@ impl TopicAction {
 }
 
 impl TopicCommand {
-    /// An estimate of its encoded bytes beside the key of the head. It is never too low.
+    /// Returns an upper bound on the command's encoded size in bytes, excluding the partition's head key.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let group = self.action.group().map_or(0, |group| group.as_str().len());
@@ -253,7 +267,7 @@ impl TopicCommand {
         64 + group + text + 32 * self.action.count() + self.action.message_bytes()
     }
 
-    /// Checks everything that does not depend on the state.
+    /// Validates everything about the command that doesn't depend on the partition's state.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.action.count() > OFFSETS_MAX {
             return Err(Error::invalid(format!("a command on a topic has at most {OFFSETS_MAX} messages; divide it")));
@@ -284,7 +298,7 @@ impl Publishing {
 }
 
 impl Failure {
-    /// Sets the reason, cut to [`REASON_BYTES_MAX`] between two characters.
+    /// Sets the failure reason, truncated to [`REASON_BYTES_MAX`] bytes at a character boundary.
     #[must_use]
     pub fn because(self, reason: &str) -> Self {
         let end = (0..=REASON_BYTES_MAX).rfind(|end| reason.is_char_boundary(*end)).unwrap_or(0);

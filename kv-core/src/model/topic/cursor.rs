@@ -1,33 +1,35 @@
-//! The place of a subscriber in one partition.
+//! A subscriber's read position in a topic partition.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::records::Head;
 use crate::model::types::Entry;
 
-/// A place between two offsets. After a restore they are given again, so it also knows the message before it.
+/// A subscriber's read position between two offsets of a partition. Offsets can be reused after a restore, so the
+/// cursor also stores a hash of the preceding message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// The next offset.
+    /// The offset of the next message to read.
     pub next: u64,
-    /// A hash of the revision and the value at the offset before; 0 if that was not read.
+    /// A hash of the revision and value of the message just before the cursor, or 0 if that message was not read.
     pub last_hash: u64,
 }
 
 impl Cursor {
-    /// The place behind a message.
+    /// Creates a cursor positioned just after `message`, which is stored at `offset`.
     #[must_use]
     pub fn behind(offset: u64, message: &Entry) -> Self {
         Self { next: offset + 1, last_hash: xxh3_64_with_seed(message.value.as_bytes(), message.revision.0).max(1) }
     }
 
-    /// The offset of the message that it knows.
+    /// Returns the offset of the message whose hash the cursor stores, or `None` if it stores no hash.
     #[must_use]
     pub fn last(self) -> Option<u64> {
         self.next.checked_sub(1).filter(|_| self.last_hash != 0)
     }
 
-    /// Whether it may be of this history, which has `message` at [`Self::last`]. One that is gone proves nothing.
+    /// Returns whether the cursor is consistent with the partition's current history. `message` is the message now
+    /// stored at [`Self::last`]. If that message was deleted, it can't be compared and doesn't count as a mismatch.
     #[must_use]
     pub fn fits(self, head: &Head, message: Option<&Entry>) -> bool {
         self.next <= head.next

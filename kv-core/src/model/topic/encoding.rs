@@ -1,4 +1,4 @@
-//! The encodings of commands on a partition in the log, and of their results in sessions.
+//! The encoding of topic commands in the Raft log, and of their results as cached in sessions.
 
 use super::{
     command::{
@@ -174,7 +174,8 @@ fn settlement(reader: &mut Reader) -> Result<Settlement, CodecError> {
 }
 
 impl TopicResult {
-    /// Its encoded bytes. All numbers have fixed widths, as in every outcome that a session remembers.
+    /// Returns the result's encoded size in bytes. All numbers are fixed-width, as in every outcome that is cached in a
+    /// session.
     #[must_use]
     pub fn bytes(&self) -> usize {
         1 + match self {

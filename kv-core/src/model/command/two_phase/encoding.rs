@@ -1,4 +1,4 @@
-//! The encoding of steps, in log entries and between nodes, and that of their answers.
+//! The encoding of two-phase commit steps, used in log entries and between nodes, and of their responses.
 
 use bytes::Bytes;
 
@@ -22,7 +22,7 @@ use crate::model::{
 type Decoded<T> = Result<T, CodecError>;
 
 impl Step {
-    /// Appends its encoding.
+    /// Appends the encoded step to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Prepare(Prepare { owner, part, read_bytes_max, is_read_only }) => {
@@ -67,10 +67,11 @@ impl Step {
         }
     }
 
-    /// Reads what [`Self::encode`] wrote. No list has more items than a transaction has keys.
+    /// Decodes a step written by [`Self::encode`]. Every list in the step is limited to the maximum number of keys in a
+    /// transaction.
     ///
     /// # Errors
-    /// If the bytes are no step.
+    /// Fails if the bytes are not a valid step.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
             tag @ (1 | 6) => Self::Prepare(Prepare {
@@ -99,17 +100,17 @@ impl Step {
 }
 
 impl TransactionId {
-    /// Appends its encoding.
+    /// Appends the encoded transaction id to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         [self.primary.0, self.user.0, self.digest].into_iter().for_each(|number| put_u64(out, number));
         put_varint(out, self.session.0);
         put_varint(out, self.sequence.0);
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes a transaction id written by [`Self::encode`].
     ///
     /// # Errors
-    /// If the bytes are cut short.
+    /// Fails if the input is truncated.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         let primary = Position(reader.u64()?);
         let user = UserId(reader.u64()?);
@@ -118,7 +119,7 @@ impl TransactionId {
     }
 }
 
-/// Encodes the result of a step for the node that has sent it.
+/// Encodes the result of a two-phase commit step, to be returned to the node that sent the step.
 #[must_use]
 pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
     let mut bytes = Vec::with_capacity(32 + result.as_ref().map_or(0, StepAnswer::estimated_bytes));
@@ -154,10 +155,10 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
     bytes.into()
 }
 
-/// Reads what [`encode_step_result`] wrote.
+/// Decodes a step result written by [`encode_step_result`].
 ///
 /// # Errors
-/// If the bytes are not exactly one result.
+/// Fails if the bytes are not exactly one encoded result.
 pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailure>> {
     let mut reader = Reader::new(bytes);
     let result = match reader.u8()? {
@@ -177,7 +178,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
     reader.finish().map(|()| result)
 }
 
-/// A number of bytes, or a position in a transaction.
+/// Decodes a byte count or an index within a transaction. Fails if it exceeds `TRANSACTION_BYTES_MAX`.
 fn size(reader: &mut Reader) -> Decoded<usize> {
     let size = usize::try_from(reader.varint()?).ok().filter(|size| *size <= TRANSACTION_BYTES_MAX);
     size.ok_or(CodecError("a size within that of a transaction"))
@@ -192,7 +193,7 @@ fn lock(reader: &mut Reader) -> Decoded<LockId> {
     Ok(LockId { position: Position(reader.u64()?), revision: Revision(reader.varint()?) })
 }
 
-/// An absent key has revision 0, and no value follows.
+/// Appends an optional entry as its revision and value. A missing key is encoded as revision 0, with no value.
 fn put_entry(out: &mut Vec<u8>, entry: &Option<Entry>) {
     put_varint(out, entry.as_ref().map_or(0, |entry| entry.revision.0));
     entry.iter().for_each(|entry| put_bytes(out, entry.value.as_bytes()));

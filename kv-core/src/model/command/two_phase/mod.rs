@@ -1,28 +1,29 @@
-//! Two-phase commit: the steps of a transaction over shards. Each step is a command in the log of one shard.
+//! Two-phase commit for cross-shard transactions. Each step is a command in the Raft log of one shard.
 //!
-//! A transaction's *primary key* is the head of its topic's partition, or else the key of its first increment, write,
-//! requirement or read, in this order. The shard of that key is its *primary shard*. It plays the coordinator's log of
-//! the textbook: it keeps the decision, in the client's session. The node that sends the steps keeps nothing that a
-//! crash could lose.
+//! A transaction's *primary key* is the head key of its topic partition if it has one. Otherwise it is the key of its
+//! first increment, write, requirement or read, in that order of preference. The shard that owns that key is the
+//! *primary shard*. It takes the role of the coordinator's log in textbook two-phase commit, and stores the decision in
+//! the client's session. The node that sends the steps holds no state that a crash could lose.
 //!
 //! | step | shard | effect |
 //! |---|---|---|
-//! | [`Prepare`] | each other shard | Checks the requirements, reads, and locks the keys. A lock holds the write, undone. |
-//! | [`Decide`] | primary | **The commit.** Does the primary shard's own part, and puts the locks with writes on its *commit list*. |
-//! | [`Resolve`] | primary | Aborts the transaction unless it is decided. For a failed `Prepare`, and for a lock that has stood too long. |
-//! | [`Step::Finish`] | each other shard | Frees locks. Does the write of each lock that is on the commit list, and drops the others. |
-//! | [`Step::Forget`] | primary | Takes finished locks off the commit list. |
+//! | [`Prepare`] | each other shard | Checks the requirements, performs the reads, and locks the keys. A lock holds the pending write without applying it. |
+//! | [`Decide`] | primary | **The commit point.** Applies the primary shard's own part, and adds the locks with writes to its *commit list*. |
+//! | [`Resolve`] | primary | Aborts the transaction unless it is already decided. Sent after a failed `Prepare`, or when a lock has been held for too long. |
+//! | [`Step::Finish`] | each other shard | Releases locks. Applies the write of each lock that is on the commit list, and discards the other writes. |
+//! | [`Step::Forget`] | primary | Removes finished locks from the commit list. |
 //!
-//! `Decide` and `Resolve` go through the same log, so the one that is applied first wins, and the other finds its
-//! outcome. A transaction is *undecided* while the primary shard knows its session, its sequence is not below the
-//! session's floor, and it has no outcome there.
+//! `Decide` and `Resolve` go through the same Raft log, so whichever is applied first wins, and the other returns the
+//! winner's outcome. A transaction is *undecided* while the primary shard knows its session, its sequence number is not
+//! below the session's floor, and the session has no outcome for it.
 //!
-//! The decision is kept twice because the two copies live for different times. The session answers the client, and may
-//! forget the outcome as soon as the client has it. The commit list answers the other shards, and keeps a lock until it
-//! is finished. An abort needs no list: a lock that is not listed after the decision is aborted.
+//! The decision is stored twice because the two copies have different lifetimes. The copy in the session serves the
+//! client, and may be dropped as soon as the client has received it. The commit list serves the other shards, and keeps
+//! each lock until it is finished. Aborts need no list: a lock that is not listed once the transaction is decided is
+//! aborted.
 //!
-//! Invariant: no lock of an undecided transaction is freed. Once the transaction is decided, the commit list alone says
-//! what becomes of each lock. So any node may send any step, at any time and any number of times.
+//! Invariant: the locks of an undecided transaction are never released. Once the transaction is decided, the commit
+//! list alone determines the fate of each lock. So any node may send any step, at any time and any number of times.
 
 mod encoding;
 
@@ -41,200 +42,208 @@ use crate::model::{
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, UserId, Value},
 };
 
-/// A step of a transaction over shards.
+/// A step in the two-phase commit of a cross-shard transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Locks keys outside the primary shard.
+    /// Locks the transaction's keys in a shard other than the primary shard.
     Prepare(Prepare),
-    /// Commits, in the primary shard.
+    /// Commits the transaction in its primary shard.
     Decide(Decide),
-    /// Ends a transaction as not done unless it is decided, in the primary shard.
+    /// Aborts the transaction in its primary shard, unless it is already decided.
     Resolve(Resolve),
-    /// Frees these locks, each with its write or without.
+    /// Releases the given locks, and commits or discards each lock's pending write.
     Finish(Vec<(LockId, Resolution)>),
-    /// Takes these locks off the lists of their primary shards.
+    /// Removes finished locks from the primary shard's commit list. Each lock is paired with the ring position of its
+    /// transaction's primary key.
     Forget(Vec<(Position, LockId)>),
 }
 
-/// The fate of the write that a lock holds.
+/// Whether the pending write held by a transaction lock is committed or discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// It is done: the lock is on the commit list.
+    /// The pending write is applied, because the lock is on the primary shard's commit list.
     Commit,
-    /// It is dropped.
+    /// The pending write is discarded.
     Abort,
 }
 
 impl Resolution {
-    /// The resolution of a lock of a decided transaction, by whether the commit list has it.
+    /// Returns the resolution for a lock of a decided transaction: commit if the lock is on the commit list, and abort
+    /// otherwise.
     #[must_use]
     pub fn of(is_listed: bool) -> Self {
         if is_listed { Self::Commit } else { Self::Abort }
     }
 }
 
-/// The name of a lock. Revisions at one position only grow, so no other lock ever has it.
+/// The unique id of a transaction lock. Revisions at a given ring position only increase, so an id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockId {
-    /// The position of its key.
+    /// The hash ring position of the locked key.
     pub position: Position,
-    /// The revision that the lock has drawn. Its write gets this revision.
+    /// The revision allocated when the lock was granted. The lock's write gets this revision if it commits.
     pub revision: Revision,
 }
 
-/// The identity of a transaction over shards.
+/// The unique id of a cross-shard transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionId {
-    /// The position of its primary key.
+    /// The hash ring position of the transaction's primary key, which determines its primary shard.
     pub primary: Position,
-    /// Its session in the primary shard.
+    /// The client session in the primary shard in which the transaction runs.
     pub session: SessionId,
-    /// Its number in that session.
+    /// The transaction's sequence number within its session.
     pub sequence: Sequence,
-    /// The user of that session.
+    /// The user who owns the transaction's session.
     pub user: UserId,
-    /// A hash of the request. A client that gives two requests one number does not mix their locks.
+    /// A hash of the transaction request. It keeps the locks of two different requests apart if a client reuses a
+    /// sequence number.
     pub digest: u64,
 }
 
 /// The arguments of [`Step::Prepare`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepare {
-    /// The transaction.
+    /// The id of the transaction that will own the locks.
     pub owner: TransactionId,
-    /// Its requirements, reads and writes in this shard.
+    /// The transaction's requirements, reads and writes that fall in this shard.
     pub part: Transaction,
-    /// Most bytes of values that it may read.
+    /// Maximum total size of the values that this step may read, in bytes.
     pub read_bytes_max: usize,
-    /// Whether the whole transaction writes nothing, so that it gives way to writers. It needs level 3. The state
-    /// ignores it.
+    /// Whether the whole transaction is read-only, in which case it yields to writers. Requires feature level 3. The
+    /// state machine ignores this flag.
     pub is_read_only: bool,
 }
 
 /// The arguments of [`Step::Decide`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decide {
-    /// The transaction's place in a session of the primary shard.
+    /// The transaction's idempotency key, in a session of the primary shard.
     pub stamp: SessionStamp,
-    /// The whole transaction, without the values that locks hold.
+    /// The whole transaction, without the values that are already stored in its locks.
     pub transaction: Transaction,
-    /// Its bytes with those values.
+    /// The size of the whole transaction in bytes, including the values stored in its locks.
     pub bytes: usize,
-    /// The locks of all keys outside the primary shard, ascending by key.
+    /// The locks granted for all of the transaction's keys outside the primary shard, sorted by key.
     pub granted: Vec<GrantedLock>,
 }
 
 /// The arguments of [`Step::Resolve`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolve {
-    /// The transaction.
+    /// The id of the transaction to resolve.
     pub owner: TransactionId,
-    /// The floor of its session, as its client has named it; 0 if the sender does not know it.
+    /// The session's floor (lowest outstanding sequence number) as stated by the client, or 0 if the sender doesn't
+    /// know it.
     pub floor: Sequence,
-    /// Its outcome, if it is undecided.
+    /// The abort reason to record if the transaction is still undecided.
     pub reason: AbortReason,
-    /// The locks whose fate the sender asks for.
+    /// The locks that the sender wants to look up in the commit list.
     pub locks: Vec<LockId>,
 }
 
-/// A lock, as its shard has given it.
+/// A lock that a shard granted in response to a `Prepare` step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrantedLock {
-    /// The key.
+    /// The locked key.
     pub key: Key,
-    /// The revision that the lock has drawn.
+    /// The revision allocated when the lock was granted.
     pub revision: Revision,
-    /// Whether a commit changes the key. The delete of an absent key does not.
+    /// Whether committing the transaction modifies the key. Deleting a key that doesn't exist is not a modification.
     pub is_written: bool,
-    /// The key's entry, if it exists and the transaction reads it.
+    /// The key's current value and revision, if the key exists and the transaction reads it.
     pub entry: Option<Entry>,
 }
 
-/// The reason why a transaction over shards is not done.
+/// The reason why a cross-shard transaction was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AbortReason {
-    /// A requirement did not hold.
+    /// One of the transaction's requirements (preconditions) did not hold.
     Unmet {
-        /// Its position.
+        /// The index of the requirement that did not hold.
         requirement: usize,
-        /// The revision of its key; 0 if it is absent.
+        /// The current revision of the requirement's key, or 0 if the key doesn't exist.
         current: Revision,
     },
-    /// An increment, or the command on a topic, was refused.
+    /// The shard rejected one of the transaction's increments, or its topic command.
     Refused(Refusal),
-    /// It would read too much.
+    /// The transaction would read too much data.
     TooLarge,
-    /// A key was locked, a bound was reached, or it took too long. It may succeed under a new sequence.
+    /// The transaction ran into a locked key, reached a limit, or took too long. A retry with a new sequence number may
+    /// succeed.
     Aborted,
 }
 
-/// The primary shard's decision on a transaction. It is final.
+/// The primary shard's final decision on a cross-shard transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The transaction is done.
+    /// The transaction committed.
     Committed {
-        /// The revision of each mutation.
+        /// The revision assigned to each of the transaction's mutations.
         revisions: Vec<Revision>,
-        /// The result of each read; `None` if the session no longer remembers them.
+        /// The result of each of the transaction's reads, or `None` if the session no longer has them cached.
         reads: Option<Vec<Option<Entry>>>,
-        /// The result of its command on a topic.
+        /// The result of the transaction's topic command, if it had one.
         topic: Option<TopicResult>,
     },
-    /// It is not done, and never will be.
+    /// The transaction was aborted, and will never be applied.
     NotDone(AbortReason),
-    /// The session does not know any more. The transaction can't commit from now on.
+    /// The session no longer has the transaction's outcome. The transaction can't commit from now on.
     Forgotten,
 }
 
-/// The answer to a step.
+/// The response to a two-phase commit step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepAnswer {
-    /// To `Prepare`: all keys are locked. They are in ascending order.
+    /// `Prepare` locked all of its keys. The locks are sorted by key.
     Granted(Vec<GrantedLock>),
-    /// To `Prepare`: it has locked nothing. An unmet requirement has its position in the part.
+    /// `Prepare` failed and locked nothing. The index of an unmet requirement is relative to this shard's part of the
+    /// transaction.
     NotGranted(AbortReason),
-    /// To a read-only `Prepare`, from the leader and without an entry: writers have this key for so many microseconds.
+    /// A read-only `Prepare` was turned away, because the given key is reserved for writers for the given number of
+    /// microseconds. The leader sends this response without appending a log entry.
     YieldToWriters(Key, u64),
-    /// To `Decide` and `Resolve`, with those of their locks that are on the list.
+    /// The transaction's decision, in response to `Decide` or `Resolve`, together with those of the step's locks that
+    /// are on the commit list.
     Decided(Decision, Vec<LockId>),
-    /// To `Finish` and `Forget`.
+    /// Acknowledges a `Finish` or `Forget` step.
     Done,
 }
 
-/// The outcome of a step that was applied.
+/// The outcome of applying a two-phase commit step to a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepOutcome {
-    /// The answer to its sender.
+    /// The response for the node that sent the step.
     pub answer: StepAnswer,
-    /// The changes that it has made in this shard, for watches.
+    /// The key changes that the step made in this shard, to be delivered to watches.
     pub changes: Vec<Change>,
 }
 
-/// A change that a step has made, or that a shard has computed.
+/// A change to one key, either made by a two-phase commit step or computed by the shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
+    /// The key that changed.
     pub key: Key,
-    /// Its new value; `None` if it was deleted.
+    /// The key's new value, or `None` if the key was deleted.
     pub value: Option<Value>,
-    /// The revision of the write.
+    /// The revision of the write that changed the key.
     pub revision: Revision,
-    /// The shard's revision after it. A finished lock draws another one, so that watches find its write behind their
-    /// place.
+    /// The shard's revision after the change, which is the change's position in the watch stream. Finishing a lock
+    /// allocates a new revision for this, so that watches that are already past the write's own revision still see it.
     pub place: Revision,
 }
 
-/// The reason why a node has no answer to a step. The step may have been applied all the same.
+/// The reason why a node got no response to a two-phase commit step. The step may still have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepFailure {
-    /// The kind of the error.
+    /// The kind of error with which the step failed.
     pub kind: ErrorKind,
-    /// The leader of the shard, if the node knows it.
+    /// The shard's current leader, if the node knows it.
     pub leader: Option<NodeId>,
 }
 
 impl TransactionId {
-    /// The identity of a transaction with this place in a session.
+    /// Computes the id of a transaction that runs with the given session and sequence number.
     #[must_use]
     pub fn of(transaction: &Transaction, stamp: SessionStamp) -> Self {
         let mut bytes = Vec::with_capacity(64 + transaction.bytes());
@@ -243,7 +252,8 @@ impl TransactionId {
         Self { primary: transaction.position(), session, sequence, user, digest: xxh3_64(&bytes) }
     }
 
-    /// Its place in its session. The floor is 0, and raises none.
+    /// Returns the transaction's session and sequence number as a `SessionStamp`. Its floor is 0, so it never raises
+    /// the session's floor.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { session: self.session, sequence: self.sequence, floor: Sequence(0), user: self.user }
@@ -251,7 +261,8 @@ impl TransactionId {
 }
 
 impl Resolve {
-    /// The place in the session at which it leaves an outcome. No floor passes that place.
+    /// Returns the session and sequence number under which this step records the transaction's outcome. The floor is
+    /// capped so that it never passes that sequence number.
     #[must_use]
     pub fn stamp(&self) -> SessionStamp {
         SessionStamp { floor: self.floor.min(self.owner.sequence), ..self.owner.stamp() }
@@ -259,13 +270,13 @@ impl Resolve {
 }
 
 impl GrantedLock {
-    /// The name of the lock.
+    /// Returns the lock's unique id.
     #[must_use]
     pub fn id(&self) -> LockId {
         LockId { position: ring::position(self.key.as_bytes()), revision: self.revision }
     }
 
-    /// Bytes of its key and of the value that it has read.
+    /// Returns the combined size in bytes of the locked key and of the value that was read, if any.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.as_bytes().len() + self.entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len())
@@ -284,7 +295,7 @@ impl From<Transacted> for Decision {
 }
 
 impl StepAnswer {
-    /// An estimate of its bytes.
+    /// Returns the approximate size of the response in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
         match self {
@@ -304,7 +315,7 @@ impl StepAnswer {
 }
 
 impl Step {
-    /// The positions that its shard must hold.
+    /// Returns the hash ring positions that a shard must own in order to apply this step.
     #[must_use]
     pub fn positions(&self) -> BTreeSet<Position> {
         match self {
@@ -316,11 +327,11 @@ impl Step {
         }
     }
 
-    /// Divides it into a step for each group of positions.
+    /// Splits the step into one step per group, where `group_of` assigns each of the step's ring positions to a group.
     #[must_use]
     pub fn divide<G: Ord + Copy>(self, group_of: impl Fn(Position) -> G) -> BTreeMap<G, Self> {
         let groups: BTreeSet<G> = self.positions().into_iter().map(&group_of).collect();
-        // Most steps go to one group, and need no copy of their keys and values.
+        // Most steps go to a single group, in which case their keys and values don't need to be copied.
         if groups.len() <= 1 {
             return groups.into_iter().zip([self]).collect();
         }
@@ -336,7 +347,8 @@ impl Step {
         }
     }
 
-    /// The requirements, reads and writes that it names.
+    /// Returns the transaction, or the part of it, that a `Prepare` or `Decide` step carries. Returns `None` for the
+    /// other steps.
     #[must_use]
     pub fn transaction(&self) -> Option<&Transaction> {
         match self {
@@ -347,7 +359,7 @@ impl Step {
         }
     }
 
-    /// Its place in a session, if it may leave an outcome there.
+    /// Returns the step's session and sequence number, if the step can record an outcome in a session.
     #[must_use]
     pub fn stamp(&self) -> Option<SessionStamp> {
         match self {
@@ -357,7 +369,7 @@ impl Step {
         }
     }
 
-    /// The level that it needs.
+    /// Returns the feature level that this step requires.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -366,7 +378,8 @@ impl Step {
         }
     }
 
-    /// Whether it may give a key a time to live. The sender of a `Finish` does not know what the lock holds.
+    /// Returns whether the step may set a TTL on a key, and so needs the shard's clock. This is true for every `Finish`
+    /// that commits a lock, because the sender doesn't know which write the lock holds.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
@@ -376,7 +389,7 @@ impl Step {
         }
     }
 
-    /// An estimate of its encoded bytes. It is never too low.
+    /// Returns an upper bound on the step's encoded size in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
         let keys = self.transaction().map_or(0, |transaction| 16 * transaction.keys().count() + transaction.bytes());
