@@ -71,8 +71,10 @@ impl BackupDiff {
     /// Returns a human-readable description of where a backup is corrupt.
     pub fn compare(
         &self,
-        (earlier_files, earlier_shard): (&mut dyn FileSource, &BackupShard),
-        (later_files, later_shard): (&mut dyn FileSource, &BackupShard),
+        earlier_files: &mut dyn FileSource,
+        earlier_shard: &BackupShard,
+        later_files: &mut dyn FileSource,
+        later_shard: &BackupShard,
         give: &mut dyn FnMut(Difference),
     ) -> Result<Self, String> {
         let mut earlier_entries = Entries::open(&self.earlier, earlier_files, earlier_shard, &self.prefix)?;

@@ -187,7 +187,7 @@ pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) ->
     if is_confirmed(files, replica, footer)? {
         return Ok(());
     }
-    record_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
+    record_confirmed(files, &set_directory(replica, set), footer.header.index, footer.digest, |_| true)
 }
 
 /// Checks that all files of a chain are readable and together match the checkpoint's digest.
@@ -222,10 +222,10 @@ pub fn write_empty_checkpoint(
     files.create_directory(&place)?;
     sync_names(files, replica, 1)?;
     let footer = Footer { digest: RecordSum::default().digest(&header), header };
-    let confirmed = (footer.header.index, footer.digest);
+    let (index, digest) = (footer.header.index, footer.digest);
     let mut writer = Box::new(FileWriter::new(place.clone(), &footer.header, None, 0));
     let description = writer.finish(files, footer)?;
     let mut closing = ClosingFile::new(writer, description);
     while closing.step(files, &mut StepReport::default())?.is_none() {}
-    record_confirmed(files, &place, confirmed, |_| false)
+    record_confirmed(files, &place, index, digest, |_| false)
 }

@@ -270,14 +270,7 @@ impl Node {
             }
             PeerMessage::Raft { message, .. } => return replicas.step(from, shard, message, cx),
             &PeerMessage::SnapshotWant { stream, file, offset, ahead, .. } => {
-                return self.snapshot_sender.handle_piece_request(
-                    from,
-                    stream,
-                    (file, offset),
-                    ahead,
-                    cx.settings,
-                    cx.outputs,
-                );
+                return self.snapshot_sender.handle_piece_request(from, stream, file, offset, ahead, cx);
             }
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);

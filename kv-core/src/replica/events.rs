@@ -35,7 +35,7 @@ impl Replica {
                 machine.handle_offer(Offer { from, stream, manifest, message }, consensus, cx)
             }
             PeerMessage::SnapshotChunk { stream, file, offset, bytes, .. } => {
-                machine.receiver.piece_received((from, stream), file, offset, bytes, cx);
+                machine.receiver.piece_received(from, stream, file, offset, bytes, cx);
                 Ok(())
             }
             PeerMessage::Time { report, .. } => {

@@ -44,7 +44,7 @@ impl ShardState {
         commands: &[Command],
         outcomes: &mut Vec<CommandOutcome>,
     ) -> Result<(), StoreError> {
-        self.apply_with_value_budget(tree, (index, term), commands, usize::MAX, outcomes)
+        self.apply_with_value_budget(tree, index, term, commands, usize::MAX, outcomes)
     }
 
     /// As [`ShardState::apply`], but once so many bytes of values are read, outcomes come [without their
@@ -59,7 +59,8 @@ impl ShardState {
     pub fn apply_with_value_budget(
         &mut self,
         tree: &Tree<'_>,
-        (index, term): (LogIndex, Term),
+        index: LogIndex,
+        term: Term,
         commands: &[Command],
         kept_bytes_max: usize,
         outcomes: &mut Vec<CommandOutcome>,

@@ -324,7 +324,7 @@ impl LeftCluster {
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
         let cluster_incarnation = ClusterIncarnation { number, run };
         let directories = self.survivors.into_iter().zip(disks).collect();
-        execute_recovery(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
+        execute_recovery(&self.recovery, self.cluster, cluster_incarnation, directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),
                 other => Failure::new(Trouble::Disk, other.to_string()),

@@ -70,8 +70,10 @@ impl Comparison {
         earlier.read(self.window.earlier.is_encrypted, |earlier_files| {
             later_read = later.read(self.window.later.is_encrypted, |later_files| {
                 compared = Some(self.diff.compare(
-                    (&mut *earlier_files, &earlier_shard.to_read()),
-                    (later_files, &later_shard.to_read()),
+                    &mut *earlier_files,
+                    &earlier_shard.to_read(),
+                    later_files,
+                    &later_shard.to_read(),
                     &mut give,
                 ));
                 Ok(())

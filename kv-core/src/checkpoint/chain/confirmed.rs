@@ -41,7 +41,8 @@ pub(crate) fn read_confirmed(files: &mut dyn FileDisk, directory: &str) -> Resul
 pub(crate) fn record_confirmed(
     files: &mut dyn FileDisk,
     directory: &str,
-    (index, digest): (LogIndex, Digest),
+    index: LogIndex,
+    digest: Digest,
     is_here: impl Fn((LogIndex, Digest)) -> bool,
 ) -> Result<(), DiskError> {
     let earlier = read_confirmed(files, directory)?;

@@ -94,9 +94,9 @@ impl FileReader {
         plan: Option<IndexPlan>,
     ) -> Result<Self, CorruptFile> {
         let end = read_end(files, directory, name)?;
-        let states = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
-        let index =
-            plan.map(|plan| Box::new(IndexBuilder::new(plan, states, end.description.bytes, end.footer.records)));
+        let (based_on, state) = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
+        let index = plan
+            .map(|plan| Box::new(IndexBuilder::new(plan, based_on, state, end.description.bytes, end.footer.records)));
 
         let mut reader = Self {
             path: format!("{directory}/{name}"),

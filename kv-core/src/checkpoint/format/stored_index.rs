@@ -145,7 +145,7 @@ mod tests {
 
     fn sample() -> Vec<u8> {
         let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: 12, seed: 1 };
-        let mut builder = IndexBuilder::new(plan, (Some(LogIndex(2)), LogIndex(5)), 1_000, 5);
+        let mut builder = IndexBuilder::new(plan, Some(LogIndex(2)), LogIndex(5), 1_000, 5);
         builder.block(500, &Bytes::from_static(b"\x04kaaa\0\x04kabb\0\x04kbcc\0\x04kbdd\0\x04kcee\0")).unwrap();
         let size = Some(StateSize { data_bytes: 7, live_bytes: 9 });
         StoredIndex { file_hash: 77, index: builder.finish(), size }.encode()
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn the_bytes_of_a_stored_index_with_a_compressed_block() {
         let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: 12, seed: 1 };
-        let mut builder = IndexBuilder::new(plan, (None, LogIndex(5)), 1_000, 3);
+        let mut builder = IndexBuilder::new(plan, None, LogIndex(5), 1_000, 3);
         builder.compressed_block(500..509, &Bytes::from_static(b"\x04kaaa\0\x04kabb\0")).unwrap();
         builder.block(517, &Bytes::from_static(b"\x04kbcc\0")).unwrap();
         let bytes = StoredIndex { file_hash: 77, index: builder.finish(), size: None }.encode();

@@ -162,7 +162,7 @@ impl WorkerContext {
         };
 
         let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
-        let end = pass.step((self.files.as_mut(), self.store.as_ref()), replica, known, step);
+        let end = pass.step(self.files.as_mut(), self.store.as_ref(), replica, known, step);
 
         // A pass ends after its last step or at its first error. The next pass takes a fresh list of the files.
         if !matches!(end, Ok(false)) {

@@ -65,7 +65,8 @@ impl Scrub {
     /// Scrubs the next slice of the replica's files. Returns `true` once the pass is complete.
     pub(crate) fn step(
         &mut self,
-        (files, store): (&mut dyn FileDisk, &dyn FileTrees),
+        files: &mut dyn FileDisk,
+        store: &dyn FileTrees,
         replica: ReplicaId,
         known: &ReplicaFiles,
         step: &mut StepReport,

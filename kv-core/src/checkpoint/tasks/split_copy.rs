@@ -266,8 +266,8 @@ impl SplitCopyTask {
             }
             CopyGoal::First(_) => {
                 // The state is derived from a confirmed checkpoint, so it can be sent to peers immediately.
-                let confirmed = (footer.header.index, footer.digest);
-                record_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
+                let (index, digest) = (footer.header.index, footer.digest);
+                record_confirmed(cx.files.as_mut(), &set_directory(replica, 1), index, digest, |_| false)?;
 
                 // The child's first load finds the state in `copied`, and skips verifying the files again.
                 cx.prepared.remove(&replica);

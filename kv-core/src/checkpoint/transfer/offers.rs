@@ -86,7 +86,8 @@ impl Offers {
         &mut self,
         disk: &mut dyn FileDisk,
         stream: u64,
-        (shard, replica): (ShardId, ReplicaId),
+        shard: ShardId,
+        replica: ReplicaId,
         known: Option<&ReplicaFiles>,
         is_for_peer: bool,
     ) -> CheckpointEvent {
@@ -128,7 +129,7 @@ impl Offers {
     ) -> (CheckpointEvent, Option<CorruptOfferedFile>) {
         let chunk_bytes_max = self.chunk_bytes_max;
         let offer = self.offers.get_mut(&stream);
-        let read = offer.and_then(|offer| offer.read(files, (file, offset), chunk_bytes_max));
+        let read = offer.and_then(|offer| offer.read(files, file, offset, chunk_bytes_max));
         let (bytes, corruption) = read.unwrap_or_default();
         (CheckpointEvent::PieceRead { stream, file, offset, bytes }, corruption)
     }
@@ -194,7 +195,8 @@ impl Offer {
     fn read(
         &mut self,
         files: &mut dyn FileDisk,
-        (file, offset): (u32, u64),
+        file: u32,
+        offset: u64,
         bytes_max: usize,
     ) -> Option<(Bytes, Option<CorruptOfferedFile>)> {
         let path = self.paths.get(file as usize)?;

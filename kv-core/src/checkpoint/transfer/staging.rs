@@ -129,8 +129,10 @@ impl Stagings {
     pub(crate) fn write_piece(
         &mut self,
         files: &mut dyn FileDisk,
-        (replica, id): (ReplicaId, StagingId),
-        (file, offset): (u32, u64),
+        replica: ReplicaId,
+        id: StagingId,
+        file: u32,
+        offset: u64,
         bytes: &Bytes,
     ) -> Result<CheckpointEvent, TaskError> {
         let unknown = || TaskError::Files(CorruptFile("no such file is being gathered".to_owned()));

@@ -58,7 +58,8 @@ impl StagingVerificationTask {
 
     pub(crate) fn step(
         &mut self,
-        (files, store): (&mut dyn FileDisk, &dyn FileTrees),
+        files: &mut dyn FileDisk,
+        store: &dyn FileTrees,
         stagings: &mut Stagings,
         known: Option<&ReplicaFiles>,
         mut slice: Slice,
@@ -109,7 +110,7 @@ impl StagingVerificationTask {
         // Peers send only confirmed checkpoints. Write the confirmation marker last, because after a restart it is the
         // only evidence that the directory was fsynced and verified.
         let directory = staging_directory(self.replica, self.staging);
-        record_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
+        record_confirmed(files, &directory, index, digest, |_| false).map_err(stage_failure)?;
         staging.is_verified = true;
         step.events.push(CheckpointEvent::Verified { replica: self.replica, staging: self.staging, header });
         Ok(Progress::Done)

@@ -321,7 +321,7 @@ impl Worker {
             | CheckpointJob::OfferForBackup { shard, replica, stream } => {
                 let is_for_peer = matches!(job, CheckpointJob::Offer { .. });
                 let known = cx.replicas.get(&replica);
-                step.events.push(cx.offers.offer(cx.files.as_mut(), stream, (shard, replica), known, is_for_peer));
+                step.events.push(cx.offers.offer(cx.files.as_mut(), stream, shard, replica, known, is_for_peer));
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
                 let (event, corruption) = cx.offers.read(cx.files.as_mut(), stream, file, offset);
@@ -341,7 +341,7 @@ impl Worker {
                 }
             }
             CheckpointJob::Confirmed { shard, replica, index, digest } => {
-                self.record_confirmed(shard, replica, (index, digest), step)?;
+                self.record_confirmed(shard, replica, index, digest, step)?;
             }
             CheckpointJob::Release { stream } => cx.offers.release(cx.files.as_mut(), stream)?,
             CheckpointJob::Unpin { pins } => {
@@ -373,7 +373,8 @@ impl Worker {
         &mut self,
         shard: ShardId,
         replica: ReplicaId,
-        (index, digest): (LogIndex, Digest),
+        index: LogIndex,
+        digest: Digest,
         step: &mut StepReport,
     ) -> Result<(), DiskError> {
         let Some(known) = self.cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else { return Ok(()) };
@@ -386,7 +387,7 @@ impl Worker {
         }
 
         let directory = set_directory(replica, known.set);
-        match record_confirmed(self.cx.files.as_mut(), &directory, (index, digest), is_here) {
+        match record_confirmed(self.cx.files.as_mut(), &directory, index, digest, is_here) {
             // If the disk is full, skip the marker. The replica will report the confirmation again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,

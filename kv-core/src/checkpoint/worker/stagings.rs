@@ -51,7 +51,7 @@ impl StagingLane {
             Some(StagingTask::Verify { task, bytes, .. }) => {
                 let known = cx.replicas.get(&task.id().0);
                 let slice = cx.slice();
-                let result = task.step((cx.files.as_mut(), cx.store.as_ref()), &mut cx.stagings, known, slice, step);
+                let result = task.step(cx.files.as_mut(), cx.store.as_ref(), &mut cx.stagings, known, slice, step);
                 *bytes += step.bytes as u64;
                 (task.id(), result)
             }
@@ -106,10 +106,9 @@ impl StagingLane {
                 ((replica, staging), Ok(()))
             }
             CheckpointJob::WritePiece { replica, staging, file, offset, bytes } => {
-                let id = (replica, staging);
-                let written = cx.stagings.write_piece(cx.files.as_mut(), id, (file, offset), &bytes);
+                let written = cx.stagings.write_piece(cx.files.as_mut(), replica, staging, file, offset, &bytes);
                 step.bytes += bytes.len();
-                (id, written.map(|event| step.events.push(event)))
+                ((replica, staging), written.map(|event| step.events.push(event)))
             }
             CheckpointJob::Discard { replica, staging } => {
                 self.paused.remove(&replica);

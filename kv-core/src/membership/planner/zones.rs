@@ -35,9 +35,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let present = row.nodes();
             let aim = aims.entry((row.shard == META_SHARD, present.len(), self.zones.crowding(&present)));
             if (self.plans_left > 0 || row.shard == META_SHARD)
-                && let Some(aim) =
+                && let Some((replicas, crowding)) =
                     *aim.or_insert_with(|| self.zones.next_improvement(row.shard, &present, &self.active_hosts))
-                && let Some(nodes) = self.less_crowded(row, aim)
+                && let Some(nodes) = self.less_crowded(row, replicas, crowding)
             {
                 self.plan(row, nodes);
             }
@@ -46,7 +46,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// Returns a node list that gives a shard `replicas` replicas with at most `crowding` in any one zone, or `None` if
     /// the shard can't move there right now.
-    fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
+    fn less_crowded(&self, row: &ShardRow, replicas: usize, crowding: usize) -> Option<Vec<NodeId>> {
         let present = row.nodes();
         let is_eligible = |node: &NodeId| self.active.contains(node) && (self.context.is_reachable)(*node);
         if !self.is_stable(row) || !present.iter().all(is_eligible) {

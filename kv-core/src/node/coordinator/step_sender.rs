@@ -210,7 +210,7 @@ impl StepSender {
                 let relay_shard =
                     RelayedSteps::flagged_shard_id(shard, from, failure.leader, shards.peers, NodeView::of(cx));
                 let Some(marked) = relay_shard.filter(|_| !pending.is_relayed) else {
-                    let retry = self.handle_failure(&mut pending, (from, shard), failure, shards, cx);
+                    let retry = self.handle_failure(&mut pending, from, shard, failure, shards, cx);
                     return self.retry(number, pending, retry, failure.kind, shards, cx);
                 };
                 cx.send(from, PeerMessage::Step { shard: marked, number, step: Box::new(pending.step.clone()) });
@@ -228,7 +228,8 @@ impl StepSender {
     fn handle_failure(
         &mut self,
         pending: &mut PendingStep,
-        (from, shard): (NodeId, ShardId),
+        from: NodeId,
+        shard: ShardId,
         failure: StepFailure,
         shards: &mut LocalShards<'_>,
         cx: &Context<'_>,

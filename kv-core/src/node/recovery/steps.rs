@@ -147,7 +147,8 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
 /// If a disk fails. Then no node starts from these directories before another recovery.
 pub fn execute_recovery<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
-    (cluster, incarnation): (ClusterId, ClusterIncarnation),
+    cluster: ClusterId,
+    incarnation: ClusterIncarnation,
     directories: Vec<(SurvivingNode, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {

@@ -17,7 +17,7 @@ pub(super) struct PieceWindow {
 
 impl PieceWindow {
     /// Takes a request. One that shows no progress means that pieces were lost.
-    pub(super) fn request(&mut self, (file, offset): (u32, u64), ahead: u32) {
+    pub(super) fn request(&mut self, file: u32, offset: u64, ahead: u32) {
         // A request for a piece that is already on its way only moves the window. Any other makes the sender go on from
         // that piece.
         let is_in_flight = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
@@ -37,7 +37,7 @@ impl PieceWindow {
     }
 
     /// A piece of so many bytes was sent. An empty one could not be read.
-    pub(super) fn record_sent(&mut self, (file, offset): (u32, u64), bytes: u64, file_bytes: u64) {
+    pub(super) fn record_sent(&mut self, file: u32, offset: u64, bytes: u64, file_bytes: u64) {
         // A request that came during the read may have moved the window elsewhere, and then this piece does not count.
         if (file, Some(offset)) == (self.wanted.0, self.next) {
             self.piece_bytes = bytes;
@@ -52,17 +52,18 @@ mod tests {
     use super::*;
 
     /// The offsets of the pieces of 10 bytes that follow a request for a file of 65.
-    fn answer(window: &mut PieceWindow, piece: (u32, u64), ahead: u32) -> Vec<u64> {
-        window.request(piece, ahead);
-        let send = || window.next().inspect(|piece| window.record_sent(*piece, (65 - piece.1).min(10), 65));
+    fn answer(window: &mut PieceWindow, file: u32, offset: u64, ahead: u32) -> Vec<u64> {
+        window.request(file, offset, ahead);
+        let send =
+            || window.next().inspect(|&(file, offset)| window.record_sent(file, offset, (65 - offset).min(10), 65));
         std::iter::from_fn(send).map(|(_, offset)| offset).collect()
     }
 
     #[test]
     fn a_released_receiver_gets_only_what_it_requests() {
         let window = &mut PieceWindow::default();
-        for piece in [(0, 0), (0, 10), (0, 10), (0, 60), (0, 60), (2, 5)] {
-            assert_eq!(answer(window, piece, 0), [piece.1]);
+        for (file, offset) in [(0, 0), (0, 10), (0, 10), (0, 60), (0, 60), (2, 5)] {
+            assert_eq!(answer(window, file, offset, 0), [offset]);
         }
     }
 
@@ -72,8 +73,8 @@ mod tests {
         let steps: [(u64, &[u64]); 6] =
             [(0, &[0, 10, 20, 30]), (10, &[40]), (10, &[10, 20, 30, 40]), (40, &[50, 60]), (60, &[]), (60, &[60])];
         for (offset, sent) in steps {
-            assert_eq!(answer(window, (0, offset), u32::MAX), sent);
+            assert_eq!(answer(window, 0, offset, u32::MAX), sent);
         }
-        assert_eq!(answer(window, (1, 0), 1), [0, 10]);
+        assert_eq!(answer(window, 1, 0, 1), [0, 10]);
     }
 }

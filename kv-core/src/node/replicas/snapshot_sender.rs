@@ -256,10 +256,10 @@ impl SnapshotSender {
         &mut self,
         from: NodeId,
         number: u64,
-        (file, offset): (u32, u64),
+        file: u32,
+        offset: u64,
         ahead: u32,
-        settings: &Settings,
-        outputs: &mut Vec<Output>,
+        cx: &mut Context<'_>,
     ) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
         stream.idle_ticks = 0;
@@ -269,8 +269,8 @@ impl SnapshotSender {
 
         // `KEEP_STREAM` asks for no piece. It only says that the receiver is still at work.
         if file != KEEP_STREAM {
-            stream.window.request((file, offset), ahead);
-            self.read_next_piece(number, settings, outputs);
+            stream.window.request(file, offset, ahead);
+            self.read_next_piece(number, cx.settings, cx.outputs);
         }
     }
 
@@ -294,7 +294,7 @@ impl SnapshotSender {
         debug_assert!(stream.is_reading, "one piece of a stream is read at a time");
         stream.is_reading = false;
         let description = stream.files.get(file as usize);
-        stream.window.record_sent((file, offset), bytes.len() as u64, description.map_or(0, |file| file.bytes));
+        stream.window.record_sent(file, offset, bytes.len() as u64, description.map_or(0, |file| file.bytes));
 
         // When the stream ends, the files up to this index are pinned, so that a further round can build on them.
         stream.sent_index = stream.sent_index.max(description.and_then(index_of));

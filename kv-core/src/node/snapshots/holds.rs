@@ -30,6 +30,16 @@ pub(super) struct Holds {
     cooldown_until: Time,
 }
 
+/// A coordinator's request that shard leaders on this node hold back their writes for a snapshot or backup cut.
+pub(super) struct HoldRequest {
+    pub(super) cut: CutName,
+    pub(super) purpose: CutPurpose,
+    pub(super) keys: RangeSet,
+    pub(super) shards: Vec<ShardId>,
+    /// Maximum time to hold back writes, in microseconds.
+    pub(super) micros: u64,
+}
+
 struct Hold {
     cut: CutName,
     purpose: CutPurpose,
@@ -99,15 +109,8 @@ impl Holds {
     }
 
     /// Has these leaders hold their writes, for at most so many microseconds.
-    pub(super) fn hold(
-        &mut self,
-        cut: CutName,
-        (purpose, keys): (CutPurpose, RangeSet),
-        shards: Vec<ShardId>,
-        micros: u64,
-        pins: &mut Pins,
-        scope: &mut SnapshotScope<'_>,
-    ) {
+    pub(super) fn hold(&mut self, request: HoldRequest, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
+        let HoldRequest { cut, purpose, keys, shards, micros } = request;
         let now = scope.time();
         let backup = purpose.backup();
         if self.last.replace(cut) == Some(cut) || pins.has(cut) {

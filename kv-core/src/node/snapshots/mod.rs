@@ -40,7 +40,7 @@ mod tables;
 pub(super) use self::scope::{Loopback, SnapshotScope};
 use self::{
     cuts::CutScheduler,
-    holds::Holds,
+    holds::{HoldRequest, Holds},
     pins::Pins,
     reads::{PinReads, Target},
     scope::Caller,
@@ -169,7 +169,9 @@ impl Snapshots {
         let CutMessage { from, cut, step, keys, .. } = message;
         match step {
             CutStep::Ready(purpose) => holds.ready(cut, &purpose, &keys, pins, scope),
-            CutStep::Hold { purpose, shards, micros } => holds.hold(cut, (purpose, keys), shards, micros, pins, scope),
+            CutStep::Hold { purpose, shards, micros } => {
+                holds.hold(HoldRequest { cut, purpose, keys, shards, micros }, pins, scope);
+            }
             CutStep::Release(ticket) => holds.release(cut, ticket, pins, scope),
             CutStep::Settle { committed, shards } => pins.settle(cut, committed, shards, scope),
             CutStep::Renew(users) => pins.renew(cut, users, scope),

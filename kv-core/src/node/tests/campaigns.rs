@@ -9,7 +9,7 @@ fn role(cluster: &Cluster, node: NodeId, shard: ShardId) -> Role {
 /// Three of five replicas lose their leader, so a winner needs all their votes. One is behind, and one is slow.
 /// `slow` and `rival` are positions among the followers.
 fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
-    let mut cluster = Cluster::bootstrap(None, (5, 1, 5), &Settings::default());
+    let mut cluster = Cluster::bootstrap(None, 5, 1, 5, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
     let slow = followers[slow];

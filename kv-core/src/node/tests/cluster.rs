@@ -190,12 +190,17 @@ impl Cluster {
 
     /// A cluster that one of its nodes can't reach yet.
     pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
-        Self::bootstrap(silent, (count, shards, 3), settings)
+        Self::bootstrap(silent, count, shards, 3, settings)
     }
 
     /// A cluster with so many nodes, shards, and replicas of each shard.
-    pub(super) fn bootstrap(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
-        let (count, shards, replication) = size;
+    pub(super) fn bootstrap(
+        silent: Option<NodeId>,
+        count: u64,
+        shards: u32,
+        replication: u32,
+        settings: &Settings,
+    ) -> Self {
         let mut cluster =
             Self::open(&record(count, shards, replication), settings, TestHooks { silent, ..TestHooks::default() });
         cluster.run_ticks(40);

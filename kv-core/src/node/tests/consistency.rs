@@ -176,7 +176,7 @@ fn however_often_marks_are_asked_for_they_come_no_more_often() {
 #[test]
 fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one() {
     let settings = Settings { checkpoint_ticks: 10, ..Settings::default() };
-    let mut cluster = Cluster::bootstrap(None, (2, 1, 2), &settings);
+    let mut cluster = Cluster::bootstrap(None, 2, 1, 2, &settings);
     let (shard, leader) = cluster.place(&key("a"));
     let other = NodeId(3 - leader.0);
     // A replica without state takes entries, and reports no checkpoint.

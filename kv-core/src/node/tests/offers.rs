@@ -33,7 +33,7 @@ fn header(cluster: &Cluster, node: NodeId) -> StateHeader {
 }
 
 /// The leader's offer of a snapshot at this place, in a message of this term.
-fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, (index, term): (LogIndex, Term), of: Term) -> Input {
+fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: Term, of: Term) -> Input {
     let (from, to) = (status(cluster, leader).replica, status(cluster, to).replica);
     let configuration = header(cluster, leader).configurations.last().unwrap().1.clone();
     let message = RaftMessage {
@@ -95,7 +95,7 @@ fn quarantined(outputs: &[Output]) -> Option<&str> {
 fn a_snapshot_of_what_is_here_is_answered_without_its_files() {
     let (mut cluster, leader, follower) = cluster();
     let here = status(&cluster, follower);
-    let offer = offer(&cluster, leader, follower, (here.commit, here.last_term), here.term);
+    let offer = offer(&cluster, leader, follower, here.commit, here.last_term, here.term);
     let outputs = take(&mut cluster, follower, offer);
     assert!(ends(&outputs, true), "{outputs:?}");
     assert!(!stages(&outputs), "{outputs:?}");
@@ -109,7 +109,7 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
         let here = status(&cluster, follower);
         let at = LogIndex(here.commit.0 - below);
         // Raft would put the one at the commit index in place of entries that are committed and applied.
-        let offer = offer(&cluster, leader, follower, (at, Term(here.last_term.0 + 1)), Term(here.term.0 + 1));
+        let offer = offer(&cluster, leader, follower, at, Term(here.last_term.0 + 1), Term(here.term.0 + 1));
         let outputs = take(&mut cluster, follower, offer);
         assert!(quarantined(&outputs).is_some_and(|reason| reason.contains("committed here")), "{outputs:?}");
         assert!(ends(&outputs, false), "{outputs:?}");
@@ -124,7 +124,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     let here = status(&cluster, follower);
     // It stands right behind what is here, and as yet nothing can be said against it.
     let (index, term) = (here.last_index.next(), Term(here.term.0 + 1));
-    let offer = offer(&cluster, leader, follower, (index, term), term);
+    let offer = offer(&cluster, leader, follower, index, term, term);
     let Input::Peer { message: PeerMessage::SnapshotOffer { manifest, .. }, .. } = &offer else { unreachable!() };
     let staging = manifest.staging();
     let outputs = take(&mut cluster, follower, offer);

@@ -69,8 +69,8 @@ fn an_entry_for_which_nobody_waits_keeps_no_values_and_makes_the_same_state() {
     let [kept, dropped] = [usize::MAX, 0].map(|kept_bytes_max| {
         let mut state = state.clone();
         let mut outcomes = Vec::new();
-        let at = (state.applied().0.next(), state.applied().1);
-        state.apply_with_value_budget(&tree, at, &commands, kept_bytes_max, &mut outcomes).unwrap();
+        let (index, term) = (state.applied().0.next(), state.applied().1);
+        state.apply_with_value_budget(&tree, index, term, &commands, kept_bytes_max, &mut outcomes).unwrap();
         let has_value = |outcome: &&_| matches!(outcome, CommandOutcome::Written { previous: Previous::Entry(_), .. });
         (outcomes.iter().filter(has_value).count(), state.header().clone())
     });

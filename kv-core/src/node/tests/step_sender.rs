@@ -4,7 +4,7 @@ use super::*;
 use crate::model::command::{Mutation, Transacted, Transaction};
 
 /// Whether a transaction over the shards of these keys commits at the leader of the first.
-fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
+fn commits(cluster: &mut Cluster, primary: ShardId, coordinator: NodeId, keys: &[Key]) -> bool {
     let set = |key: &Key| Mutation {
         key: key.clone(),
         put: Some((Value::new("v").unwrap(), crate::model::command::Lifetime::Forever)),
@@ -21,22 +21,22 @@ fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), key
 #[ignore = "slow"]
 fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
     for (led, dead) in (0..5).flat_map(|led| (0..5).map(move |other| (led, [led, other]))) {
-        let mut cluster = Cluster::bootstrap(None, (6, 6, 5), &Settings::default());
+        let mut cluster = Cluster::bootstrap(None, 6, 6, 5, &Settings::default());
         cluster.raise_level();
         let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
         let row = |key: &Key| cluster.nodes[&NodeId(1)].environment.map.row(cluster.place(key).0).unwrap().clone();
         let mut pairs = keys.iter().flat_map(|primary| keys.iter().map(move |other| [primary.clone(), other.clone()]));
         let keys = pairs.find(|[primary, other]| row(other).replica_on(cluster.place(primary).1).is_none()).unwrap();
-        let primary = cluster.place(&keys[0]);
+        let (primary, coordinator) = cluster.place(&keys[0]);
         let (shard, leader) = cluster.place(&keys[1]);
         let row = row(&keys[1]);
         cluster.answer(leader, shard, Operation::TransferLeader { to: row.replicas[led].node }).unwrap();
-        assert!(commits(&mut cluster, primary, &keys));
+        assert!(commits(&mut cluster, primary, coordinator, &keys));
 
         let nodes = dead.map(|place| row.replicas[place].node);
         cluster.delay(move |to, _| nodes.contains(&to));
         cluster.run_ticks(100);
-        assert!((0..3).any(|_| commits(&mut cluster, primary, &keys)), "places {dead:?} are dead");
+        assert!((0..3).any(|_| commits(&mut cluster, primary, coordinator, &keys)), "places {dead:?} are dead");
     }
 }
 
@@ -47,12 +47,12 @@ fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_nod
     let led_by = |node| (0..200).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
-    let primary = cluster.place(&keys[0]);
+    let (primary, coordinator) = cluster.place(&keys[0]);
     cluster.hooks.cut = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
         cluster.push_input(node, Input::Contact { peer, level: None });
     }
     cluster.run_ticks(100);
-    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (primary, other));
-    assert!((0..3).all(|_| commits(&mut cluster, primary, &keys)));
+    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), ((primary, coordinator), other));
+    assert!((0..3).all(|_| commits(&mut cluster, primary, coordinator, &keys)));
 }

@@ -105,11 +105,11 @@ impl Machine {
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
         let tree = Tree::new(cx.store, self.replica);
-        state.apply_with_value_budget(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
+        state.apply_with_value_budget(&tree, index, term, &commands, kept_bytes_max, &mut outcomes)?;
         assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
         assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
 
-        self.history.record(before, state, &entry.data, (&commands, &outcomes));
+        self.history.record(before, state, &entry.data, &commands, &outcomes);
         if let Some(Command::Time(_)) = commands.first() {
             // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run
             // ahead.

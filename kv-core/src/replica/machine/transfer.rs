@@ -220,7 +220,8 @@ impl SnapshotReceiver {
     /// A piece of a file has come.
     pub(crate) fn piece_received(
         &mut self,
-        (from, stream): (NodeId, u64),
+        from: NodeId,
+        stream: u64,
         file: u32,
         offset: u64,
         bytes: bytes::Bytes,

@@ -150,7 +150,7 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         if !self.cold.fetched.is_empty() {
-            self.answer_fetched(state, (consensus, machine), cx)?;
+            self.answer_fetched(state, consensus, machine, cx)?;
         }
         // Most passes are for writes, and have neither.
         if !self.reads.confirmed.is_empty() || !self.reads.follower.waiting.is_empty() {
@@ -173,7 +173,8 @@ impl Requests {
     fn answer_fetched(
         &mut self,
         state: &ShardState,
-        replica: (&Consensus, &Machine),
+        consensus: &Consensus,
+        machine: &Machine,
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let mut looked_up = Ok(());
@@ -183,7 +184,7 @@ impl Requests {
             if get.index > state.applied().0 || looked_up.is_err() {
                 self.cold.fetched.push(get);
             } else if let Some(age_micros) = age_after_fetch(&get.read, get.as_of, cx.now) {
-                looked_up = self.answer_from(state, &get.read, age_micros, replica, cx);
+                looked_up = self.answer_from(state, &get.read, age_micros, consensus, machine, cx);
                 self.cold.fetched.extend(looked_up.is_err().then_some(get));
             } else {
                 self.reads.needs_reconfirmation.push(get.read);
@@ -305,7 +306,7 @@ impl Requests {
         if self.blocked.block_read_if_locked(read, age_micros, state, cx) {
             return Ok(());
         }
-        self.answer_from(state, read, age_micros, (consensus, machine), cx)
+        self.answer_from(state, read, age_micros, consensus, machine, cx)
     }
 
     /// Arc and epoch are checked here, against the replicated state.
@@ -318,7 +319,8 @@ impl Requests {
         state: &ShardState,
         read: &Read,
         age_micros: Option<u64>,
-        (consensus, machine): (&Consensus, &Machine),
+        consensus: &Consensus,
+        machine: &Machine,
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         assert!(!machine.is_disputed(), "a state in dispute is shown to nobody");
@@ -430,7 +432,7 @@ impl Requests {
                     continue;
                 }
 
-                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
+                answered = self.answer_from(state, &blocked.read, age_micros, consensus, machine, cx);
                 if answered.is_err() {
                     self.blocked.requeue_read(blocked, lock, state);
                 }

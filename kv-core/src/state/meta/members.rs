@@ -94,7 +94,8 @@ impl ClusterState {
         &mut self,
         node: NodeId,
         member_state: Standing,
-        (level, version): (Level, MapVersion),
+        level: Level,
+        version: MapVersion,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Result<(), NoChangeReason> {

@@ -226,7 +226,8 @@ impl ClusterState {
     pub(super) fn apply(
         &mut self,
         command: &ClusterCommand,
-        (level, version): (Level, MapVersion),
+        level: Level,
+        version: MapVersion,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> (ClusterOutcome, Option<NodeDescription>) {
@@ -242,7 +243,7 @@ impl ClusterState {
                 Err(refused) => Err(refused),
             },
             ClusterCommand::SetMemberState { node, member_state } => {
-                self.set_host_member_states(*node, *member_state, (level, version), nodes, changes)
+                self.set_host_member_states(*node, *member_state, level, version, nodes, changes)
             }
             ClusterCommand::RecordUnreachableMinute { silent } => {
                 self.record_minute(silent, nodes, changes);
@@ -294,7 +295,7 @@ impl ClusterState {
             }
 
             ClusterCommand::ReportReplicas { shard, index, plan, voters, others } => {
-                self.follow(*shard, (*index, *plan), voters, others, changes)
+                self.follow(*shard, *index, *plan, voters, others, changes)
             }
             ClusterCommand::ReplicasDeleted { node, replicas } => {
                 for replica in replicas {

@@ -135,7 +135,8 @@ impl ClusterState {
     pub(super) fn follow(
         &mut self,
         shard: ShardId,
-        (index, noted): (LogIndex, MapVersion),
+        index: LogIndex,
+        noted: MapVersion,
         voters: &[ReplicaPlace],
         others: &[ReplicaPlace],
         changes: &mut Changes,

@@ -115,7 +115,7 @@ impl MetaShard {
 
         // A plan gets the version of the first map that shows it as its number.
         let version = MapVersion(header.revision.next().0);
-        let (outcome, newcomer) = self.cluster.apply(command, (header.level, version), &self.nodes, &mut changes);
+        let (outcome, newcomer) = self.cluster.apply(command, header.level, version, &self.nodes, &mut changes);
         // A repeated `Join` returns a node that is recorded already, which is no change.
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
 

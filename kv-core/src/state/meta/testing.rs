@@ -25,7 +25,7 @@ impl TestCluster {
     pub(crate) fn apply(&mut self, command: &ClusterCommand) -> ClusterOutcome {
         self.version = self.version.next();
         let mut changes = Vec::new();
-        let (outcome, new) = self.state.apply(command, (self.level, self.version), &self.nodes, &mut changes);
+        let (outcome, new) = self.state.apply(command, self.level, self.version, &self.nodes, &mut changes);
         self.nodes.extend(new.map(|node| (node.node, node)));
         outcome
     }

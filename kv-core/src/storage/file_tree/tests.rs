@@ -35,7 +35,7 @@ impl OpenFile for MemoryFile {
 }
 
 /// A file with blocks of so many records, which leads from one state to another. State 0 is none.
-fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: IndexPlan) -> (MemoryFile, FileIndex) {
+fn file(changes: &Changes, from: u64, to: u64, block_records: usize, plan: IndexPlan) -> (MemoryFile, FileIndex) {
     let mut bytes = Vec::new();
     let mut blocks = Vec::new();
     for records in Vec::from_iter(changes).chunks(block_records) {
@@ -48,8 +48,8 @@ fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: I
         }
         blocks.push(begin..bytes.len());
     }
-    let states = ((from > 0).then_some(LogIndex(from)), LogIndex(to));
-    let mut builder = IndexBuilder::new(plan, states, bytes.len() as u64, changes.len() as u64);
+    let based_on = (from > 0).then_some(LogIndex(from));
+    let mut builder = IndexBuilder::new(plan, based_on, LogIndex(to), bytes.len() as u64, changes.len() as u64);
     for block in blocks {
         builder.block(block.start as u64, &Bytes::copy_from_slice(&bytes[block])).unwrap();
     }
@@ -60,7 +60,7 @@ fn tree_of(files: &[Changes], block_records: usize, plan: IndexPlan) -> (FileTre
     let mut tree = FileTree::default();
     let mut memories = Vec::new();
     for (state, changes) in (0..).zip(files) {
-        let (memory, index) = file(changes, (state, state + 1), block_records, plan);
+        let (memory, index) = file(changes, state, state + 1, block_records, plan);
         tree = tree.with(memory.clone(), index).unwrap();
         memories.push(memory);
     }
@@ -121,16 +121,16 @@ proptest! {
 fn a_file_replaces_its_sources_and_must_fit_the_chain() {
     let value = |text: &'static str| Changes::from([(key(0), Some(Bytes::from(text)))]);
     let (tree, _) = tree_of(&[value("1"), value("2"), value("3"), value("4")], 9, AMPLE);
-    let with = |states| {
-        let (memory, index) = file(&value("new"), states, 9, AMPLE);
+    let with = |(from, to)| {
+        let (memory, index) = file(&value("new"), from, to, 9, AMPLE);
         tree.with(memory, index).ok().map(|tree| (tree.files.len(), tree.get(&key(0)).unwrap().unwrap()))
     };
     assert_eq!(with((0, 3)), Some((2, "4".into())), "a base of the older files");
     assert_eq!(with((1, 4)), Some((2, "new".into())), "one delta for three");
     assert_eq!(with((4, 9)), Some((5, "new".into())), "the next delta");
     assert_eq!(with((5, 9)), None, "a delta is missing");
-    let (memory, index) = file(&value("9"), (4, 9), 9, AMPLE);
-    let (older, older_index) = file(&value("6"), (0, 6), 9, AMPLE);
+    let (memory, index) = file(&value("9"), 4, 9, 9, AMPLE);
+    let (older, older_index) = file(&value("6"), 0, 6, 9, AMPLE);
     assert!(
         tree.with(memory, index).unwrap().with(older, older_index).is_err(),
         "the newest is based on another state"
@@ -156,7 +156,7 @@ fn a_changed_byte_is_an_error_or_is_not_read() {
 fn an_index_keeps_to_its_memory_and_needs_a_fortieth_of_small_records() {
     let changes = numbered(20_000, Some(130));
     let share = |bytes_per_mib| {
-        let (_, index) = file(&changes, (0, 1), 440, IndexPlan { bytes_per_mib, ..AMPLE });
+        let (_, index) = file(&changes, 0, 1, 440, IndexPlan { bytes_per_mib, ..AMPLE });
         (index.memory_bytes() << 20) / index.file_bytes()
     };
     assert!(share(1 << 20) < (1 << 20) / 40);

@@ -145,7 +145,8 @@ impl BlockBuffer {
     pub(crate) fn finish(
         &mut self,
         stamp: SectorStamp,
-        (kind, level): (BlockKind, Level),
+        kind: BlockKind,
+        level: Level,
         oldest: SegmentNumber,
         previous: u32,
     ) -> (&[u8], u32) {
@@ -320,7 +321,7 @@ mod tests {
         let mut buffer = BlockBuffer::default();
         buffer.clear();
         buffer.put(payload);
-        buffer.finish(STAMP, (BlockKind::Batch, Level::FIRST), SegmentNumber(5), 99).0.to_vec()
+        buffer.finish(STAMP, BlockKind::Batch, Level::FIRST, SegmentNumber(5), 99).0.to_vec()
     }
 
     #[test]

@@ -461,7 +461,7 @@ impl Tail {
         assert_eq!(kind == BlockKind::Table, self.number == 1, "a segment begins with the table, and has no other");
         assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = SectorStamp { epoch: self.segment, number: self.number };
-        let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.previous_crc);
+        let (bytes, crc) = block.finish(stamp, kind, self.level, oldest, self.previous_crc);
         disk.write(self.segment, self.offset as u64, bytes)?;
         // Recovery relies on this sync: only the last block of a log can be torn.
         disk.sync(self.segment)?;

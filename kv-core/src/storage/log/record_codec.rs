@@ -253,7 +253,7 @@ mod tests {
             let announced: usize = records.iter().map(Record::bytes_about).sum();
             prop_assert!(block.payload_bytes() <= announced);
             let stamp = SectorStamp { epoch: SegmentNumber(1), number: 1 };
-            let bytes = block.finish(stamp, (BlockKind::Batch, Level::NEWEST), SegmentNumber(1), 0).0.to_vec();
+            let bytes = block.finish(stamp, BlockKind::Batch, Level::NEWEST, SegmentNumber(1), 0).0.to_vec();
             let BlockRead::Good { header, .. } = block::read_block(&bytes, 0, stamp, Level::NEWEST) else { panic!("damaged") };
             let read: Result<Vec<Record>, CodecError> = read_records(block::payload(&bytes, &header)).collect();
             prop_assert_eq!(read, Ok(records));

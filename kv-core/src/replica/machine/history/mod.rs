@@ -76,9 +76,9 @@ impl History {
         before: Revision,
         state: &mut ShardState,
         data: &Bytes,
-        applied: (&[Command], &[CommandOutcome]),
+        commands: &[Command],
+        outcomes: &[CommandOutcome],
     ) {
-        let (commands, outcomes) = applied;
         let last = state.revision();
         let is_plain = |command: &Command| matches!(command, Command::Write(write) if !write.action.is_extended());
 

@@ -231,7 +231,7 @@ impl RangeReads {
 
             let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_read_wait();
             let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| {
-                self.read_range(&range, (state, tree), (consensus, machine), cx)
+                self.read_range(&range, state, tree, consensus, machine, cx)
             });
             match found {
                 Ok(Ok(Some(result))) => cx.reply(range.read.request, result),
@@ -263,8 +263,10 @@ impl RangeReads {
     fn read_range(
         &self,
         range: &RangeRead,
-        (state, tree): (&ShardState, &Tree<'_>),
-        (consensus, machine): (&Consensus, &Machine),
+        state: &ShardState,
+        tree: &Tree<'_>,
+        consensus: &Consensus,
+        machine: &Machine,
         cx: &mut Context<'_>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
         assert!(state.applied().0 >= range.index, "a range is read from a state that is as new as its proof");

@@ -22,7 +22,7 @@ impl Fixture {
     }
 
     fn apply(&mut self, command: &ClusterCommand) -> ClusterOutcome {
-        self.state.apply(command, (Level::LEADER_PLACEMENT, MapVersion(2)), &self.nodes, &mut self.changes).0
+        self.state.apply(command, Level::LEADER_PLACEMENT, MapVersion(2), &self.nodes, &mut self.changes).0
     }
 
     fn row(&self, shard: ShardId) -> ShardRow {

@@ -43,7 +43,7 @@ fn the_account_is_read_back_from_its_records() {
         },
         ClusterCommand::SetMemberState { node: NodeId(3), member_state: Standing::Draining },
     ] {
-        let (_, new) = state.apply(&command, (Level::MEMBERS, MapVersion(300)), &nodes, &mut changes);
+        let (_, new) = state.apply(&command, Level::MEMBERS, MapVersion(300), &nodes, &mut changes);
         nodes.extend(new.map(|node| (node.node, node)));
     }
     assert!(!state.removed.is_empty(), "{state:?}");

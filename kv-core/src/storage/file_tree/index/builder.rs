@@ -34,7 +34,8 @@ impl IndexBuilder {
     /// Begins the index of a file with these states, of this size and with so many records.
     pub(crate) fn new(
         plan: IndexPlan,
-        (based_on, state): (Option<LogIndex>, LogIndex),
+        based_on: Option<LogIndex>,
+        state: LogIndex,
         file_bytes: u64,
         records: u64,
     ) -> Self {

@@ -218,7 +218,7 @@ mod tests {
     fn a_change_of_the_filter_or_of_a_key_is_noticed() {
         let made = || {
             let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
-            let mut builder = IndexBuilder::new(plan, (None, LogIndex(2)), 1_000, 1);
+            let mut builder = IndexBuilder::new(plan, None, LogIndex(2), 1_000, 1);
             builder.block(16, &Bytes::from_static(b"\x02ka\x00")).unwrap();
             builder.finish()
         };

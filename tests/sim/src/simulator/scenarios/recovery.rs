@@ -327,8 +327,7 @@ impl World {
                 (survivor, disks)
             });
             let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
-            let carried_out =
-                execute_recovery(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
+            let carried_out = execute_recovery(&recovery, record.cluster_id(), life, directories.collect(), &settings);
 
             let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
             let first_recovery = first_recovery.get_or_insert(recovery);

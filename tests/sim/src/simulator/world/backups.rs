@@ -102,7 +102,7 @@ impl Store {
     fn compare(&self, pairs: &[(&BackupShard, &BackupShard)], prefix: &Bytes) -> Result<Vec<Difference>, String> {
         let compare = |diff: &BackupDiff, (earlier, later): (&BackupShard, &BackupShard)| {
             let mut found = Vec::new();
-            let met = diff.compare((&mut &*self, earlier), (&mut &*self, later), &mut |one| found.push(one))?;
+            let met = diff.compare(&mut &*self, earlier, &mut &*self, later, &mut |one| found.push(one))?;
             Ok::<_, String>((met, found))
         };
 

@@ -73,7 +73,7 @@ fn restore(file: &[u8]) -> Result<String, String> {
     let mut diff = BackupDiff::new(Bytes::new());
     for _ in 0..2 {
         let mut differs = |difference| panic!("a backup differs from itself: {difference:?}");
-        let met = diff.compare((&mut files.clone(), &shard), (&mut files, &shard), &mut differs)?;
+        let met = diff.compare(&mut files.clone(), &shard, &mut files, &shard, &mut differs)?;
         diff.absorb(met);
     }
     Ok(format!("restored, {}", diff.has_committed_locks(&shard)))
