@@ -98,7 +98,7 @@ impl Forwarder {
         let deadline = now + timeout;
         let response_timeout = ResponseTimeout::new(now, deadline, ends_at_silence);
 
-        match link.call(PendingOp::new(user, (shard, epoch), operation, deadline), response_timeout).await {
+        match link.call(PendingOp::new(user, shard, epoch, operation, deadline), response_timeout).await {
             Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),

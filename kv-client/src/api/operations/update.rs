@@ -116,7 +116,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
         loop {
             let next = decide(held.as_ref())?;
             let sent = Instant::now();
-            let conflict = match write(&backend, &key, (next, expiry), held, conflicts > 0, left()).await {
+            let conflict = match write(&backend, &key, next, expiry, held, conflicts > 0, left()).await {
                 Ok(holds) => return Ok(holds),
                 Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
@@ -144,7 +144,8 @@ impl<'a, E: From<Error>> Update<'a, E> {
 async fn write(
     backend: &Backend,
     key: &[u8],
-    (next, expiry): (Next, Expiry),
+    next: Next,
+    expiry: Expiry,
     held: Option<Entry>,
     is_contended: bool,
     deadline: Duration,

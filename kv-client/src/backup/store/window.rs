@@ -152,8 +152,9 @@ impl Window {
         let pairs = later.manifest.shards.iter().enumerate().map(|(at, shard)| {
             let child = shard.to_read();
             let parent = parents.iter().position(|parent| parent.contains(&child))?;
-            let before = (earlier.time, earlier.manifest.shards[parent].revision);
-            (shard.arc.is_none() || is_one_history(before, (later.time, shard.revision))).then_some((parent, at))
+            let first = earlier.manifest.shards[parent].revision;
+            (shard.arc.is_none() || is_one_history(earlier.time, first, later.time, shard.revision))
+                .then_some((parent, at))
         });
         pairs.collect::<Option<_>>().ok_or_else(|| {
             Error::Invalid(format!(
@@ -170,7 +171,7 @@ impl Window {
 ///
 /// The size of the increase isn't enough to decide, because a busy shard uses [`LEAP_MIN`] revisions in an hour. But no
 /// shard uses one revision per microsecond, so only a bump can catch up with the clock-based revision floor.
-fn is_one_history((began, first): (SystemTime, u64), (ended, last): (SystemTime, u64)) -> bool {
+fn is_one_history(began: SystemTime, first: u64, ended: SystemTime, last: u64) -> bool {
     let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
     let smallest_bump = Leap::new(micros(began), 0);
     let has_caught_up = first < smallest_bump.floor && smallest_bump.floor <= last;
@@ -227,7 +228,7 @@ mod tests {
     fn revision_bumps_are_distinguished_from_many_writes() {
         let began = time("14:00:00");
         let clock = Leap::new(began.duration_since(UNIX_EPOCH).unwrap().as_micros() as u64, 0).floor;
-        let holds = |first, ended, last| is_one_history((began, first), (time(ended), last));
+        let holds = |first, ended, last| is_one_history(began, first, time(ended), last);
 
         assert!(holds(7, "14:00:10", 7));
         assert!(holds(7, "18:00:00", 5 * LEAP_MIN));

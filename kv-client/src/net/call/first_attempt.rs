@@ -71,7 +71,7 @@ impl Cluster {
         // `Call` is large, so store it in its final location first to avoid moving it.
         let attempt = Arc::new(FirstAttempt { runtime: Handle::current(), state: Mutex::default() });
         let mut state = lock(&attempt.state);
-        let call = state.call.insert(Call::new(self, operation, (deadline, end)));
+        let call = state.call.insert(Call::new(self, operation, deadline, end));
         let target = if claims.is_empty() { call.first_target(began) } else { None };
         let Some((sending, link)) = target else {
             attempt.continue_in_task(state, claims);

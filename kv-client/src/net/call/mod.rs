@@ -231,7 +231,7 @@ impl Execution {
 
     #[inline]
     fn pending(&self, planned: &PlannedAttempt, operation: v1::op::Operation, server_deadline: Instant) -> PendingOp {
-        let pending = PendingOp::new(UserId::NOBODY, (planned.shard, planned.epoch), operation, server_deadline);
+        let pending = PendingOp::new(UserId::NOBODY, planned.shard, planned.epoch, operation, server_deadline);
         PendingOp { streams_max: self.streams_max, ..pending }
     }
 

@@ -48,7 +48,7 @@ pub(super) struct Call {
 impl Call {
     /// Creates a call. The deadline is given twice: on Tokio's clock and on the router's clock.
     #[inline]
-    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, (deadline, end): (Instant, Time)) -> Self {
+    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, deadline: Instant, end: Time) -> Self {
         let (kind, destination) = route(&operation);
         let attempt = Attempt::new(kind, destination, end);
         Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline), operation, stamped: None }

@@ -123,7 +123,7 @@ impl Cluster {
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
 
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
-        let answered = link.call(PendingOp::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), timeout).await;
+        let answered = link.call(PendingOp::new(UserId::NOBODY, shard, Epoch(0), request, deadline), timeout).await;
         answered.map_err(|failure| match failure {
             LinkError::NotSent(reason) => unreachable(&self.record_unreachable(node, link.address(), reason)),
             LinkError::Broken(reason) => unreachable(&reason),

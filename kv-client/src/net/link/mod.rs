@@ -151,7 +151,8 @@ impl PendingOp {
     /// Creates an operation that may be sent on any stream.
     pub(crate) fn new(
         user: UserId,
-        (shard, epoch): (ShardId, Epoch),
+        shard: ShardId,
+        epoch: Epoch,
         operation: v1::op::Operation,
         deadline: Instant,
     ) -> Self {

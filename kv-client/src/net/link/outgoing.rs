@@ -102,7 +102,7 @@ mod tests {
         let durability = if is_urgent { v1::Durability::Async } else { v1::Durability::Sync }.into();
         let operation = v1::op::Operation::Put(v1::PutRequest { durability, ..Default::default() });
         let deadline = Instant::now() + Duration::from_secs(60);
-        let pending = PendingOp::new(Default::default(), (ShardId(shard), Epoch(1)), operation, deadline);
+        let pending = PendingOp::new(Default::default(), ShardId(shard), Epoch(1), operation, deadline);
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
         (shared.push(pending, timeout, Reply::Channel(reply)).unwrap(), caller)
     }
