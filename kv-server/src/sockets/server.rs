@@ -89,7 +89,8 @@ impl SocketServer {
         let builder = builder.url(&settings.endpoints).map_err(unusable)?;
         let client = builder.clone().connect_lazy().map_err(unusable)?;
         let origins = Origins::new(&settings.origins).map_err(mistake)?;
-        let tls = settings.tls.map(SiteTls::open).transpose().map_err(mistake)?;
+        let tls =
+            settings.tls.map(|(certificate, key)| SiteTls::open(certificate, key)).transpose().map_err(mistake)?;
         if settings.drain > DRAIN_MAX {
             return Err(mistake("--drain can be 1h at most".to_owned()));
         }

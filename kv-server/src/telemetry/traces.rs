@@ -127,7 +127,8 @@ pub(crate) fn within<W: Future>(trace: Option<Trace>, work: W) -> impl Future<Ou
 
 /// Runs work of a node in a span with a numeric attribute or none, if its task has a trace.
 pub(crate) async fn span<T>(
-    (name, kind): (&'static str, SpanKind),
+    name: &'static str,
+    kind: SpanKind,
     node: NodeId,
     attribute: Option<(&'static str, u64)>,
     work: impl Future<Output = Result<T, Error>>,

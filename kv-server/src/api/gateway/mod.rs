@@ -90,8 +90,8 @@ impl Gateway {
         if traces::Trace::current().is_some() {
             let routed =
                 Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call);
-            let name = (method.label(), opentelemetry::trace::SpanKind::Server);
-            return counted.finish(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
+            let (name, kind) = (method.label(), opentelemetry::trace::SpanKind::Server);
+            return counted.finish(traces::span(name, kind, self.shared.identity.node(), None, Box::pin(routed)).await);
         }
         counted.finish(
             Route::new(&self.shared, self.forwarder(&call), timeout, self.is_local_only).call(caller, call).await,
@@ -151,7 +151,7 @@ impl Gateway {
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
         let forwarder = self.forwarder(&remote.call);
-        remote.send_to(to, Epoch(0), (shared, &*shared.view.known_map()?), forwarder).await
+        remote.send_to(to, Epoch(0), shared, &*shared.view.known_map()?, forwarder).await
     }
 
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {

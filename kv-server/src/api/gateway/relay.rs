@@ -74,7 +74,7 @@ impl RemoteOperation {
             None => {
                 // Relay only if the request was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
-                let result = remote.clone().send_to(to, epoch, (shared, &map), forwarder).await;
+                let result = remote.clone().send_to(to, epoch, shared, &map, forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(relay_node).flatten() {
                     Some(through) if began.elapsed() < remote.timeout => {
                         remote.timeout = remote.timeout.saturating_sub(began.elapsed());
@@ -85,7 +85,7 @@ impl RemoteOperation {
             }
         };
 
-        remote.send_to(through, Epoch(RELAY_FLAG + to.0), (shared, &map), forwarder).await
+        remote.send_to(through, Epoch(RELAY_FLAG + to.0), shared, &map, forwarder).await
     }
 
     /// Sends the operation directly to `node` on the forwarder's stream.
@@ -93,7 +93,8 @@ impl RemoteOperation {
         self,
         node: NodeId,
         epoch: Epoch,
-        (shared, map): (&Shared, &CheckedMap),
+        shared: &Shared,
+        map: &CheckedMap,
         forwarder: &Forwarder,
     ) -> Result<v1::result::Result, Error> {
         let address = map.node(node).map(|node| node.client_address.as_str()).unwrap_or_default();
@@ -109,10 +110,7 @@ impl RemoteOperation {
 
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
-            let Self { user, shard, call, timeout, fails_if_unresponsive, .. } = self;
-            let timeout = (timeout, fails_if_unresponsive);
-            return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, timeout))
-                .await;
+            return Box::pin(super::traced::forward(shared, self, node, address, epoch)).await;
         }
 
         forwarder

@@ -14,12 +14,13 @@ use kv_client::{
 use kv_core::{
     error::{Error, ErrorKind},
     io::{Answer, Request},
-    types::{Epoch, NodeId, ShardId, UserId},
+    types::{Epoch, NodeId},
 };
 use kv_proto::{methods::Effect, v1};
 use opentelemetry::trace::SpanKind;
 use tonic::{metadata::MetadataMap, transport::Channel};
 
+use super::relay::RemoteOperation;
 use crate::{
     convert::method_of,
     net::dial::{Dialer, PingFrequency},
@@ -33,28 +34,34 @@ use crate::{
 pub(crate) async fn ask_local(shared: &Shared, request: Request) -> Result<Answer, Error> {
     let name = if method_of(&request.operation).effect() == Effect::Read { "read" } else { "commit" };
     let shard = Some(("kv.shard", request.shard.0));
-    span((name, SpanKind::Internal), shared.identity.node(), shard, shared.inbox.call(request)).await
+    span(name, SpanKind::Internal, shared.identity.node(), shard, shared.inbox.call(request)).await
 }
 
 /// Forwards a call like [`Forwarder::call_for`], and propagates the current task's trace context.
 pub(super) async fn forward(
     shared: &Shared,
-    user: UserId,
-    to: (NodeId, &str),
-    row: (ShardId, Epoch),
-    call: v1::op::Operation,
-    patience: (std::time::Duration, bool),
+    remote: RemoteOperation,
+    node: NodeId,
+    address: &str,
+    epoch: Epoch,
 ) -> Result<v1::result::Result, Error> {
     let forwarded = async {
         let metadata = Trace::current().map(|trace| trace.metadata()).unwrap_or_default();
         let dial = TracedDial { dialer: Arc::clone(&shared.dialer), view: Arc::clone(&shared.view), metadata };
         Forwarder::with_dialer(Arc::new(dial))
-            .call_for(user, shared.identity.cluster_id(), to, row, call, patience)
+            .call_for(
+                remote.user,
+                shared.identity.cluster_id(),
+                (node, address),
+                (remote.shard, epoch),
+                remote.call,
+                (remote.timeout, remote.fails_if_unresponsive),
+            )
             .await
     };
-    let result = span(("forward", SpanKind::Client), shared.identity.node(), Some(("kv.to", to.0.0)), forwarded).await;
+    let result = span("forward", SpanKind::Client, shared.identity.node(), Some(("kv.to", node.0)), forwarded).await;
     if result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Timeout)) {
-        lock(&shared.dialer.for_traces).remove(&to.0);
+        lock(&shared.dialer.for_traces).remove(&node);
     }
     result
 }

@@ -185,10 +185,10 @@ impl Api {
             conditions::check_untagged(&head.headers, false)?;
             return page.events(call);
         }
-        if let Some(route) = topics::route(path) {
+        if let Some((topic, action)) = topics::route(path) {
             conditions::check_untagged(&head.headers, method == Method::PUT)?;
             // Boxed, so that the future of every key request isn't as large as that of a topic request.
-            return Box::pin(topics::answer(call, route, body)).await;
+            return Box::pin(topics::answer(call, topic, action, body)).await;
         }
         if path == transact::PATH {
             return Box::pin(transact::answer(call, body)).await;

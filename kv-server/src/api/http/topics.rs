@@ -49,7 +49,7 @@ pub(super) fn route(path: &str) -> Option<(&str, &str)> {
 }
 
 /// Dispatches a request under `/v1/topics` by its action and method.
-pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: Bytes) -> Answer {
+pub(super) async fn answer(call: Call<'_>, topic: &str, action: &str, body: Bytes) -> Answer {
     if call.head.uri.path() == "/v1/topics" && ![Method::GET, Method::HEAD].contains(&call.head.method) {
         return Err(Problem::method_not_allowed("GET, HEAD", "to change a topic, name it: /v1/topics/TOPIC"));
     }

@@ -53,7 +53,7 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         Some(op::Operation::Renew(renew)) => {
             let condition = if renew.if_revision == 0 { Condition::Always } else { condition_on(renew.if_revision) };
             let action =
-                ttl_unless(("remove_ttl", renew.remove_ttl), renew.ttl_ms)?.map_or(Action::Persist, Action::Renew);
+                ttl_unless("remove_ttl", renew.remove_ttl, renew.ttl_ms)?.map_or(Action::Persist, Action::Renew);
             sync_write(Key::new(renew.key)?, action, condition, renew.session)
         }
         Some(op::Operation::GetTtl(get)) => {
@@ -96,14 +96,14 @@ pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
 fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, Error> {
     let put =
         request.put.ok_or_else(|| Error::invalid("put_with_ttl without a put; give the key and the value in `put`"))?;
-    match ttl_unless(("keep_ttl", request.keep_ttl), request.ttl_ms)? {
+    match ttl_unless("keep_ttl", request.keep_ttl, request.ttl_ms)? {
         Some(ttl) => put_as(put, |value| Action::PutWithTtl(value, ttl)),
         None => put_as(put, Action::PutKeepingTtl),
     }
 }
 
 /// Decodes a time to live that must be given, unless a flag takes its place.
-fn ttl_unless((flag, is_set): (&str, bool), millis: u64) -> Result<Option<Ttl>, Error> {
+fn ttl_unless(flag: &str, is_set: bool, millis: u64) -> Result<Option<Ttl>, Error> {
     match (is_set, millis) {
         (false, _) => Ttl::from_millis(millis).map(Some),
         (true, 0) => Ok(None),

@@ -32,9 +32,10 @@ struct LoadedCertificate {
 
 impl SiteTls {
     /// Reads and checks the files of the certificate and the key.
-    pub(crate) fn open(paths: (PathBuf, PathBuf)) -> Result<Self, String> {
-        let version = LoadedCertificate::new(read(&paths.0, &paths.1)?)?;
-        Ok(Self { paths, current: RefCell::new(version) })
+    pub(crate) fn open(certificate_path: PathBuf, key_path: PathBuf) -> Result<Self, String> {
+        let (certificate, key) = read(&certificate_path, &key_path)?;
+        let version = LoadedCertificate::new(certificate, key)?;
+        Ok(Self { paths: (certificate_path, key_path), current: RefCell::new(version) })
     }
 
     /// The acceptor for a new connection.
@@ -69,7 +70,8 @@ impl SiteTls {
         let (certificate, key) = self.paths.clone();
         let files = spawn_blocking(move || read(&certificate, &key)).await.map_err(|error| error.to_string())??;
         if files != self.current.borrow().files {
-            self.current.replace(LoadedCertificate::new(files)?);
+            let (certificate, key) = files;
+            self.current.replace(LoadedCertificate::new(certificate, key)?);
             tracing::info!("the server uses its new certificate files");
         }
         Ok(())
@@ -77,7 +79,7 @@ impl SiteTls {
 }
 
 impl LoadedCertificate {
-    fn new((certificate, key): (Pem, Pem)) -> Result<Self, String> {
+    fn new(certificate: Pem, key: Pem) -> Result<Self, String> {
         let certified = certificate.with_key(&key)?;
         let expires = certified.cert.first().and_then(expiry).filter(|expires| *expires > SystemTime::now());
         let expires = expires.ok_or_else(|| format!("{certificate:?} has expired; renew it"))?;

@@ -228,7 +228,7 @@ async fn open_at(
     row: ShardRow,
     range: KeyRange,
 ) -> Result<Option<Snapshot>, Error> {
-    match route.ask_once(node, (row.shard, Some(row.epoch)), SnapshotRequest::Open(range, route.user)).await? {
+    match route.ask_once(node, row.shard, Some(row.epoch), SnapshotRequest::Open(range, route.user)).await? {
         SnapshotReply::State(SnapshotAnswer::Table(table)) => {
             Ok(Some(Snapshot { route, table, closes_on_drop: AtomicBool::new(true) }))
         }

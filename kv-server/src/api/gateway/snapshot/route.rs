@@ -67,7 +67,7 @@ impl SnapshotRoute {
         let began = clock::now();
         let mut unreachable_since = None;
         loop {
-            let error = match self.ask_once(node, (shard, None), request.clone()).await {
+            let error = match self.ask_once(node, shard, None, request.clone()).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error.with_outcome(Outcome::NotApplied),
             };
@@ -99,7 +99,8 @@ impl SnapshotRoute {
     pub(super) async fn ask_once(
         &self,
         node: NodeId,
-        (shard, epoch): (ShardId, Option<Epoch>),
+        shard: ShardId,
+        epoch: Option<Epoch>,
         request: SnapshotRequest,
     ) -> Result<SnapshotReply, Error> {
         let shared = &self.gateway.shared;

@@ -220,14 +220,15 @@ impl WatchDriver {
             self.shared.inbox.poll(poll);
         } else {
             let shards = self.shared.view.known_map().map_or(1, |map| map.map().shards.len());
-            if let Some(sent) = self.outbox.acquire_or_queue((user, poll), shards, clock::now()) {
+            if let Some(sent) = self.outbox.acquire_or_queue(OutgoingPoll { user, poll }, shards, clock::now()) {
                 Arc::clone(self).send_remote(sent);
             }
         }
     }
 
     /// Sends a poll that holds a slot in its outbox window, then hands the slot to the next queued poll.
-    fn send_remote(self: Arc<Self>, (user, poll): OutgoingPoll) {
+    fn send_remote(self: Arc<Self>, outgoing: OutgoingPoll) {
+        let OutgoingPoll { user, poll } = outgoing;
         tokio::spawn(async move {
             let result = {
                 let line = WindowKey::of(&poll);
@@ -262,7 +263,7 @@ impl WatchDriver {
         let sent = if poll.changes().after.is_none() {
             remote.send(Epoch(0), shared, &lane).await
         } else {
-            remote.send_to(node, Epoch(0), (shared, &*shared.view.known_map()?), &lane).await
+            remote.send_to(node, Epoch(0), shared, &*shared.view.known_map()?, &lane).await
         };
         match sent? {
             v1::result::Result::Changes(changes) => {

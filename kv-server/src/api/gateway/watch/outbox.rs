@@ -50,7 +50,10 @@ impl WindowKey {
 }
 
 /// A watch poll, and the user on whose behalf it is sent.
-pub(super) type OutgoingPoll = (UserId, Box<Poll>);
+pub(super) struct OutgoingPoll {
+    pub(super) user: UserId,
+    pub(super) poll: Box<Poll>,
+}
 
 #[derive(Default)]
 struct Window {
@@ -66,20 +69,15 @@ pub(super) struct Outbox(Mutex<BTreeMap<WindowKey, Window>>);
 impl Outbox {
     /// Acquires a window slot and returns the poll for sending, or queues the poll and returns `None`. `shards` is the
     /// number of shards in the cluster, which determines the window size.
-    pub(super) fn acquire_or_queue(
-        &self,
-        (user, poll): OutgoingPoll,
-        shards: usize,
-        now: Time,
-    ) -> Option<OutgoingPoll> {
+    pub(super) fn acquire_or_queue(&self, outgoing: OutgoingPoll, shards: usize, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
-        let window = windows.entry(WindowKey::of(&poll)).or_default();
+        let window = windows.entry(WindowKey::of(&outgoing.poll)).or_default();
         if window.in_flight < (SLOTS_TOTAL / shards.max(1)).clamp(WINDOW_SIZE_BOUNDS.0, WINDOW_SIZE_BOUNDS.1) {
             window.in_flight += 1;
-            return Some((user, poll));
+            return Some(outgoing);
         }
-        poll.mailbox.hold_back(now);
-        window.waiting.push_back((user, poll));
+        outgoing.poll.mailbox.hold_back(now);
+        window.waiting.push_back(outgoing);
         None
     }
 
@@ -87,10 +85,9 @@ impl Outbox {
     pub(super) fn release(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
-        if let Some((user, poll)) = std::iter::from_fn(|| window.waiting.pop_front()).find(|(_, poll)| poll.is_wanted())
-        {
-            poll.mailbox.release_poll(now);
-            return Some((user, poll));
+        if let Some(outgoing) = std::iter::from_fn(|| window.waiting.pop_front()).find(|next| next.poll.is_wanted()) {
+            outgoing.poll.mailbox.release_poll(now);
+            return Some(outgoing);
         }
         window.in_flight -= 1;
         if window.in_flight == 0 {
@@ -132,10 +129,8 @@ mod tests {
         let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
         let node = NodeId(node);
         let shard = ShardId(shard);
-        (
-            UserId::NOBODY,
-            Poll::new(mailbox, WatchCall { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request }),
-        )
+        let call = WatchCall { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request };
+        OutgoingPoll { user: UserId::NOBODY, poll: Poll::new(mailbox, call) }
     }
 
     #[test]
@@ -147,12 +142,12 @@ mod tests {
         assert_eq!(sent.collect::<Vec<_>>(), [true, true, true, true, false, false, false]);
         for (node, shard, after) in [(3, 1, None), (2, 2, None), (2, 1, Some(Revision(1)))] {
             let other = outbox.acquire_or_queue(poll(&watches[0], node, shard, after), SHARDS, Time(0)).unwrap();
-            assert!(outbox.release(WindowKey::of(&other.1), Time(0)).is_none());
+            assert!(outbox.release(WindowKey::of(&other.poll), Time(0)).is_none());
         }
         watches[5].close();
-        let line = WindowKey::of(&poll(&watches[0], 2, 1, None).1);
+        let line = WindowKey::of(&poll(&watches[0], 2, 1, None).poll);
         let next = |_| {
-            let (_, poll) = outbox.release(line, Time(0))?;
+            let poll = outbox.release(line, Time(0))?.poll;
             watches.iter().position(|watch| Arc::ptr_eq(watch, &poll.mailbox))
         };
         assert_eq!((0..6).map(next).collect::<Vec<_>>(), [Some(4), Some(6), None, None, None, None]);
@@ -166,7 +161,7 @@ mod tests {
         let [first, second] = [(1, 10), (2, 20)].map(|(shard, since)| {
             (0..4).for_each(|_| drop(outbox.acquire_or_queue(poll(&watches[0], 2, shard, None), SHARDS, Time(0))));
             assert!(outbox.acquire_or_queue(poll(&watches[1], 2, shard, None), SHARDS, Time(since)).is_none());
-            WindowKey::of(&poll(&watches[1], 2, shard, None).1)
+            WindowKey::of(&poll(&watches[1], 2, shard, None).poll)
         });
         assert!(outbox.release(second, Time(30)).is_some());
         assert_eq!(watches[1].time_excluding_holds(Time(40)), Time(10));

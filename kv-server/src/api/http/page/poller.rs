@@ -105,10 +105,11 @@ impl StatusPoller {
         let questions: Vec<_> =
             nodes.iter().zip(connections.values_mut()).map(|(node, kept)| answer(shared, node, kept)).collect();
         let answers = join_all(questions).await.into_iter().collect();
-        let own = (shared.identity.cluster_id(), shared.identity.node());
+        let (cluster, node) = (shared.identity.cluster_id(), shared.identity.node());
         let before = self.views.borrow().clone();
         // With thousands of shards, building the view would block the event loop.
-        if let Ok(view) = spawn_blocking(move || View::new(own, map.map(), answers, before.as_deref())).await {
+        if let Ok(view) = spawn_blocking(move || View::new(cluster, node, map.map(), answers, before.as_deref())).await
+        {
             self.views.send_replace(Some(Arc::new(view)));
         }
     }

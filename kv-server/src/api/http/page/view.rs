@@ -73,7 +73,8 @@ pub(super) fn is_sound(replica: &ReplicaStatus) -> bool {
 
 impl View {
     pub(super) fn new(
-        (cluster, node): (ClusterId, NodeId),
+        cluster: ClusterId,
+        node: NodeId,
         map: &ShardMap,
         answers: BTreeMap<NodeId, Answer>,
         before: Option<&Self>,
