@@ -67,7 +67,7 @@ fn axis(fault: Fault, left: f64, second: f64) -> String {
     let mut svg = text(onset, TOP - 12.0, "middle", "name", fault.name());
     for after in 0..=fault.lasts().as_secs() {
         let x = onset + after as f64 * second;
-        svg += &line("grid", (x, TOP), (x, BOTTOM));
+        svg += &line("grid", x, TOP, x, BOTTOM);
         svg += &text(x, BOTTOM + 16.0, "middle", "tick", &after.to_string());
     }
     svg

@@ -47,7 +47,7 @@ fn panel(results: &Results, workload: &Workload, figure: &str, top: f64, bottom:
     let mut svg = horizontal_grid(&y, LEFT, RIGHT);
     for second in (0..=secs).step_by(secs.div_ceil(12)) {
         let at = x(second as f64);
-        svg += &line("grid", (at, top), (at, bottom));
+        svg += &line("grid", at, top, at, bottom);
         svg += &text(at, bottom + 16.0, "middle", "tick", &format!("{second} s"));
     }
 

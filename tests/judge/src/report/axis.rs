@@ -41,7 +41,7 @@ impl Axis {
         let tick = |micros: u64| {
             let x = self.x(micros);
             let label = if micros == 0 { "0".to_owned() } else { round(micros) };
-            line("grid", (x, top), (x, bottom)) + &text(x, bottom + 16.0, "middle", "tick", &label)
+            line("grid", x, top, x, bottom) + &text(x, bottom + 16.0, "middle", "tick", &label)
         };
         (0..=self.until_micros / step).map(|number| tick(number * step)).collect()
     }
@@ -60,9 +60,9 @@ impl Axis {
             match event.what {
                 RunEventData::Fault { .. } => {
                     let to = self.x(self.end_micros(run, event));
-                    svg += &rect("band", (from, top), ((to - from).max(1.5), bottom - top), "");
+                    svg += &rect("band", from, top, (to - from).max(1.5), bottom - top, "");
                 }
-                RunEventData::FinalReads { .. } => svg += &line("end", (from, top), (from, bottom)),
+                RunEventData::FinalReads { .. } => svg += &line("end", from, top, from, bottom),
                 RunEventData::Leader { .. } | RunEventData::Note(_) => {}
             }
         }

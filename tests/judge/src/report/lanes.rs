@@ -61,7 +61,7 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
         for (from, until, tooltip) in faults {
             let x = axis.x(*from);
             let width = (axis.x(*until) - x).max(3.0);
-            svg += &rect("fault", (x, y + 5.0), (width, FAULT_LANE - 10.0), tooltip);
+            svg += &rect("fault", x, y + 5.0, width, FAULT_LANE - 10.0, tooltip);
         }
         y += FAULT_LANE;
     }
@@ -69,7 +69,7 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
     if !notes.is_empty() {
         svg += &lane("notes", y, FAULT_LANE);
         for (from, words) in notes {
-            svg += &rect("note", (axis.x(from) - 1.5, y + 7.0), (3.0, FAULT_LANE - 14.0), words);
+            svg += &rect("note", axis.x(from) - 1.5, y + 7.0, 3.0, FAULT_LANE - 14.0, words);
         }
     }
 
@@ -109,7 +109,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
             let (x, to) = (axis.x(*from), axis.x(until));
             let tooltip = format!("{} leads shard {shard} in term {term} from {}", node_name(run, *node), span(*from));
             // A gap of a pixel shows a new term even if the node stays the same.
-            svg += &rect(&class(*node), (x, y + 2.5), ((to - x - 1.0).max(1.0), SHARD_LANE - 5.0), &tooltip);
+            svg += &rect(&class(*node), x, y + 2.5, (to - x - 1.0).max(1.0), SHARD_LANE - 5.0, &tooltip);
         }
         y += SHARD_LANE;
     }
@@ -125,7 +125,7 @@ fn legend(run: &Run, nodes: impl Iterator<Item = u64>) -> String {
         let name = node_name(run, node);
         svg += &text(x, 26.0, "end", "tick", &name);
         x -= 7.3 * name.chars().count() as f64 + 15.0;
-        svg += &rect(&class(node), (x, 17.0), (10.0, 10.0), "");
+        svg += &rect(&class(node), x, 17.0, 10.0, 10.0, "");
         x -= 14.0;
     }
     svg
@@ -141,7 +141,7 @@ fn class(node: u64) -> String {
 }
 
 fn lane(name: &str, y: f64, height: f64) -> String {
-    text(LEFT - 10.0, y + height / 2.0 + 4.0, "end", "name", name) + &line("row", (LEFT, y + height), (END, y + height))
+    text(LEFT - 10.0, y + height / 2.0 + 4.0, "end", "name", name) + &line("row", LEFT, y + height, END, y + height)
 }
 
 fn open(title: &str, height: f64) -> String {

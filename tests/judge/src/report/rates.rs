@@ -27,7 +27,7 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
     svg += &axis.ticks(TOP, BOTTOM);
     svg += &axis.bands(run, TOP, BOTTOM);
     for tick in round_ticks(most) {
-        svg += &line("grid", (LEFT, y(tick)), (END, y(tick)));
+        svg += &line("grid", LEFT, y(tick), END, y(tick));
         svg += &text(LEFT - 8.0, y(tick) + 4.0, "end", "tick", &if tick > 0.0 { short(tick) } else { "0".into() });
     }
     let layers: [(&str, LayerBounds); 3] = [
@@ -107,7 +107,7 @@ fn legend(entries: &[(&str, &str)]) -> String {
     for (class, words) in entries.iter().rev() {
         svg += &text(x, 26.0, "end", "tick", words);
         x -= 7.3 * words.chars().count() as f64 + 16.0;
-        svg += &rect(class, (x, 17.0), (10.0, 10.0), "");
+        svg += &rect(class, x, 17.0, 10.0, 10.0, "");
         x -= 14.0;
     }
     svg
@@ -130,7 +130,7 @@ fn points(slices: &Slices, axis: &Axis) -> String {
             per_second(slice.fail),
             per_second(slice.unknown)
         );
-        svg += &rect("point", (from, TOP), (to - from, BOTTOM - TOP), &tooltip);
+        svg += &rect("point", from, TOP, to - from, BOTTOM - TOP, &tooltip);
     }
     svg
 }

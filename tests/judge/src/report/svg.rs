@@ -63,7 +63,7 @@ pub fn escaped(text: &str) -> String {
 
 /// A rectangle, with an optional tooltip.
 #[must_use]
-pub fn rect(class: &str, (x, y): (f64, f64), (width, height): (f64, f64), tooltip: &str) -> String {
+pub fn rect(class: &str, x: f64, y: f64, width: f64, height: f64, tooltip: &str) -> String {
     let width = width.max(0.0);
     let title = if tooltip.is_empty() { String::new() } else { format!("<title>{}</title>", escaped(tooltip)) };
     format!(r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}">{title}</rect>"#)
@@ -77,7 +77,7 @@ pub fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> String {
 
 /// A straight line.
 #[must_use]
-pub fn line(class: &str, (x1, y1): (f64, f64), (x2, y2): (f64, f64)) -> String {
+pub fn line(class: &str, x1: f64, y1: f64, x2: f64, y2: f64) -> String {
     format!(r#"<line class="{class}" x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}"/>"#)
 }
 
@@ -92,7 +92,7 @@ pub fn dot(class: &str, x: f64, y: f64, tooltip: &str) -> String {
 pub fn vertical_grid(scale: &Scale, top: f64, bottom: f64) -> String {
     let tick = |value: f64| {
         let x = scale.at(value);
-        line("grid", (x, top), (x, bottom)) + &text(x, bottom + 16.0, "middle", "tick", &short(value))
+        line("grid", x, top, x, bottom) + &text(x, bottom + 16.0, "middle", "tick", &short(value))
     };
     scale.ticks().into_iter().map(tick).collect()
 }
@@ -102,7 +102,7 @@ pub fn vertical_grid(scale: &Scale, top: f64, bottom: f64) -> String {
 pub fn horizontal_grid(scale: &Scale, left: f64, right: f64) -> String {
     let tick = |value: f64| {
         let y = scale.at(value);
-        line("grid", (left, y), (right, y)) + &text(left - 8.0, y + 4.0, "end", "tick", &short(value))
+        line("grid", left, y, right, y) + &text(left - 8.0, y + 4.0, "end", "tick", &short(value))
     };
     scale.ticks().into_iter().map(tick).collect()
 }

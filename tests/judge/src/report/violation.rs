@@ -46,7 +46,7 @@ fn picture(operations: &[Operation]) -> String {
 
     let mut svg = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img">"#);
     for (number, moment) in moments.iter().enumerate() {
-        svg += &line("moment", (x(number), TOP - 8.0), (x(number), height - 28.0));
+        svg += &line("moment", x(number), TOP - 8.0, x(number), height - 28.0);
         // With many moments every second label would overlap its neighbours.
         if moments.len() <= 12 || number.is_multiple_of(moments.len() / 8) {
             let at = format!("{:.6} s", moment.micros as f64 / 1e6);
@@ -63,7 +63,7 @@ fn picture(operations: &[Operation]) -> String {
         let kind = if matches!(operation.call, Call::Write { .. }) { " write" } else { "" };
         let last = if Some(operation.id) == last { " last" } else { "" };
         let open = if operation.completed.is_none() || operation.is_open_write() { " open" } else { "" };
-        svg += &rect(&format!("bar{kind}{last}{open}"), (from, y + 20.0), ((to - from).max(3.0), BAR), "");
+        svg += &rect(&format!("bar{kind}{last}{open}"), from, y + 20.0, (to - from).max(3.0), BAR, "");
 
         let tooltip = format!(
             "client {}: {}  \u{2192} {}",
