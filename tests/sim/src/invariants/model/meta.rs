@@ -46,7 +46,8 @@ impl Meta {
     /// Applies the next entry of the log.
     pub(super) fn apply(
         &mut self,
-        (index, term): (LogIndex, Term),
+        index: LogIndex,
+        term: Term,
         commands: &[Command],
         change: Option<&ConfigurationChange>,
     ) -> Vec<CommandOutcome> {

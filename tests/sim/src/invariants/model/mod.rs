@@ -156,7 +156,8 @@ impl ShardHistory {
     /// Applies the next entry of the log.
     fn apply(
         &mut self,
-        (index, term): (LogIndex, Term),
+        index: LogIndex,
+        term: Term,
         commands: &[Command],
         change: Option<&ConfigurationChange>,
     ) -> Result<(), String> {
@@ -165,8 +166,8 @@ impl ShardHistory {
         }
         self.term = term;
         self.outcomes.push(match &mut self.state {
-            State::Meta(meta) => meta.apply((index, term), commands, change),
-            State::Users(shard) => shard.apply((index, term), commands, change),
+            State::Meta(meta) => meta.apply(index, term, commands, change),
+            State::Users(shard) => shard.apply(index, term, commands, change),
         });
         self.digests.push(self.state.digest());
         Ok(())
@@ -218,12 +219,13 @@ impl Model {
     pub fn commit(
         &mut self,
         shard: ShardId,
-        at: (LogIndex, Term),
+        index: LogIndex,
+        term: Term,
         commands: &[Command],
         change: Option<&ConfigurationChange>,
     ) -> Result<(), String> {
         let history = self.shards.get_mut(&shard).ok_or_else(|| format!("there is no shard {shard}"))?;
-        history.apply(at, commands, change).map_err(|what| format!("shard {shard}: {what}"))?;
+        history.apply(index, term, commands, change).map_err(|what| format!("shard {shard}: {what}"))?;
         self.add_split_children(shard);
         Ok(())
     }
@@ -311,7 +313,7 @@ impl Model {
                 if !self.shards.contains_key(shard) {
                     return Ok(());
                 }
-                let committed = self.commit(*shard, (*index, *term), commands, change.as_ref());
+                let committed = self.commit(*shard, *index, *term, commands, change.as_ref());
                 if let Some(ShardHistory { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
                     self.effects.extend(users.effects.drain(..).map(|effect| (at, effect)));
                 }

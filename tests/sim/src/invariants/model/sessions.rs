@@ -22,7 +22,11 @@ use kv_core::{
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
 
 /// The place of a command: the index of its entry, and its position in it.
-type CommandPosition = (LogIndex, u32);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CommandPosition {
+    pub(super) index: LogIndex,
+    pub(super) position: u32,
+}
 
 /// The answer of a session to a write.
 pub(super) enum SessionLookup {
@@ -295,8 +299,8 @@ fn topic_record(result: &TopicResult) -> Vec<u8> {
 /// The record of a session, as a checkpoint holds it.
 fn record_of(session: &Session) -> Vec<u8> {
     let mut out = Vec::new();
-    put_u64(&mut out, session.last_used.0.0);
-    put_u32(&mut out, session.last_used.1);
+    put_u64(&mut out, session.last_used.index.0);
+    put_u32(&mut out, session.last_used.position);
     put_u64(&mut out, session.floor.0);
     put_u32(&mut out, u32::try_from(session.outcomes.len()).expect("at most 1,024 are open"));
     for (sequence, outcome) in &session.outcomes {

@@ -389,7 +389,7 @@ impl World {
             let mut model = Model::new(&layout, self.plan.settings.session_bounds);
             for older in (1..kept.shard.0).map(ShardId).filter(|_| layout.row(kept.shard).is_none()) {
                 for entry in self.observer.kept_entries(older) {
-                    model.commit(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                    model.commit(older, entry.index, entry.term, &entry.commands, entry.change.as_ref())?;
                 }
             }
 
@@ -419,11 +419,11 @@ impl World {
 
             let early = committed.iter().filter(|entry| entry.index <= found.boundary.index);
             for entry in early.filter(|_| kept.left != Left::Nothing) {
-                model.commit(kept.shard, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                model.commit(kept.shard, entry.index, entry.term, &entry.commands, entry.change.as_ref())?;
             }
             for entry in &found.entries {
                 let (commands, change) = contents(entry)?;
-                model.commit(kept.shard, (entry.index, entry.term), &commands, change.as_ref())?;
+                model.commit(kept.shard, entry.index, entry.term, &commands, change.as_ref())?;
             }
             if models.adopt(kept.shard, model) != recovery.arc(kept.shard) {
                 return Err(format!(

@@ -370,7 +370,7 @@ impl World {
             Event::DiskFree { node, start } => self.disk_free(node, start),
 
             Event::Envelope { from, to, build, messages, connection } => {
-                self.arrive((from, to), build, messages, connection);
+                self.arrive(from, to, build, messages, connection);
             }
             Event::Undelivered { node, start, to } => {
                 if self.is_current(node, start) {

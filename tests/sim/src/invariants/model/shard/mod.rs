@@ -28,7 +28,10 @@ use kv_core::{
 };
 
 use self::earlier::Undo;
-use super::{Effect, sessions::Sessions};
+use super::{
+    Effect,
+    sessions::{CommandPosition, Sessions},
+};
 
 /// The numbers that a shard has for its sessions.
 const SESSION_NUMBERS: u64 = 1 << 40;
@@ -143,7 +146,8 @@ impl Shard {
     /// Applies the next entry of the log.
     pub(super) fn apply(
         &mut self,
-        (index, term): (LogIndex, Term),
+        index: LogIndex,
+        term: Term,
         commands: &[Command],
         change: Option<&ConfigurationChange>,
     ) -> Vec<CommandOutcome> {
@@ -159,14 +163,16 @@ impl Shard {
             self.header.configurations = vec![(index, next)];
         }
 
-        let outcomes =
-            (0..).zip(commands).map(|(position, command)| self.command((index, position), command)).collect();
+        let outcomes = (0..)
+            .zip(commands)
+            .map(|(position, command)| self.command(CommandPosition { index, position }, command))
+            .collect();
         self.peak_bytes = self.peak_bytes.max(self.bytes - self.leftover_bytes);
         self.sessions.count_changes(&mut self.sum);
         outcomes
     }
 
-    fn command(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
+    fn command(&mut self, at: CommandPosition, command: &Command) -> CommandOutcome {
         match command {
             Command::Mark => CommandOutcome::Marked,
             Command::RaiseLevel(level) => {
@@ -191,7 +197,7 @@ impl Shard {
                 if arc != self.header.arc || !self.header.offshoots.is_empty() {
                     self.header.arc = arc;
                     self.header.offshoots = Vec::new();
-                    self.header.strays_since = at.0;
+                    self.header.strays_since = at.index;
                     self.leftover_bytes = 0;
                 }
                 self.header.level = self.header.level.max(*level);
@@ -212,7 +218,7 @@ impl Shard {
                 let before = self.header.offshoots.len();
                 self.header.offshoots.retain(|split_child| split_child.split.child != *shard);
                 if self.header.offshoots.len() < before {
-                    self.header.strays_since = at.0;
+                    self.header.strays_since = at.index;
                 }
                 CommandOutcome::Divided
             }

@@ -14,15 +14,18 @@ use kv_core::{
         record::codec::{StoredEntry, commit_list_key},
         transactions::locks::{Intent, KeyLock},
     },
-    types::{Entry, Key, LogIndex, Position, Revision},
+    types::{Entry, Key, Position, Revision},
     watch::{Event, EventKind},
 };
 
 use super::{Shard, earlier::Undo};
-use crate::invariants::model::{Effect, sessions::SessionLookup};
+use crate::invariants::model::{
+    Effect,
+    sessions::{CommandPosition, SessionLookup},
+};
 
 impl Shard {
-    pub(super) fn step(&mut self, at: (LogIndex, u32), step: &Step) -> CommandOutcome {
+    pub(super) fn step(&mut self, at: CommandPosition, step: &Step) -> CommandOutcome {
         if !step.positions().into_iter().all(|position| self.has(position)) {
             return CommandOutcome::NotInArc;
         }
@@ -120,7 +123,7 @@ impl Shard {
         StepAnswer::Granted(granted.collect())
     }
 
-    fn decide(&mut self, at: (LogIndex, u32), decide: &Decide) -> CommandOutcome {
+    fn decide(&mut self, at: CommandPosition, decide: &Decide) -> CommandOutcome {
         let outcome = match self.sessions.look_up(decide.stamp, at) {
             SessionLookup::Cached(CommandOutcome::SessionFull) => outcome_of(AbortReason::Aborted),
             SessionLookup::Cached(outcome) => return outcome,

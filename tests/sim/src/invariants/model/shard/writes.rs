@@ -7,16 +7,19 @@ use kv_core::{
     },
     counter,
     state::record::codec::StoredEntry,
-    types::{Entry, Key, LogIndex, LogTime, Revision, Ttl, Value},
+    types::{Entry, Key, LogTime, Revision, Ttl, Value},
     watch::{Event, EventKind},
 };
 
 use super::Shard;
-use crate::invariants::model::{Effect, sessions::SessionLookup};
+use crate::invariants::model::{
+    Effect,
+    sessions::{CommandPosition, SessionLookup},
+};
 
 impl Shard {
     /// Runs a write or a transaction, unless its session knows the outcome.
-    pub(super) fn run_once(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
+    pub(super) fn run_once(&mut self, at: CommandPosition, command: &Command) -> CommandOutcome {
         if let Some(stamp) = command.stamp()
             && let SessionLookup::Cached(outcome) = self.sessions.look_up(stamp, at)
         {
@@ -26,7 +29,7 @@ impl Shard {
         let is_locked = |key: &Key| self.locks.contains_key(key);
         let outcome = match command {
             Command::Write(write) if self.owns(&write.key) && is_locked(&write.key) => {
-                self.effects.push(Effect::Blocked(command.clone(), (at.0, self.header.term)));
+                self.effects.push(Effect::Blocked(command.clone(), (at.index, self.header.term)));
                 return CommandOutcome::Locked;
             }
             Command::Transact(one) if one.keys().all(|key| self.owns(key)) && self.meets_a_lock(one) => {

@@ -90,7 +90,7 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
     stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("readers");
-    let [(_, own_tag), other] = tags(stage.world)?;
+    let [(_, own_tag), (other, other_tag)] = tags(stage.world)?;
 
     let due = stage.world.now + SECOND;
     for _ in 0..rng.usize(3..8) {
@@ -101,12 +101,12 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
     stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
 
     let readers = rng.usize(10..16);
-    read_for(stage.world, &partition, other, readers, 3 * SECOND)?;
+    read_for(stage.world, &partition, other, other_tag, readers, 3 * SECOND)?;
     stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
 
     let messages = small_messages(stage.world);
     let request = send(stage, &partition, TopicAction::Append(messages))?;
-    read_for(stage.world, &partition, other, readers, SECOND)?;
+    read_for(stage.world, &partition, other, other_tag, readers, SECOND)?;
     if !matches!(stage.world.take_answer(request), Some(Ok(_))) {
         stage.world.fail("readers give way to publishers", "a publish has waited for a second".to_owned());
     }
@@ -117,7 +117,8 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
 fn read_for(
     world: &mut World,
     partition: &Partition,
-    (primary, tag): (ShardId, usize),
+    primary: ShardId,
+    tag: usize,
     readers: usize,
     micros: u64,
 ) -> StepResult {

@@ -204,7 +204,7 @@ impl World {
         let recorded = self.observer.history.invoke(client as u64, call, moment);
         self.trace.record([self.now, client as u64, recorded]);
         self.trace.log(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
-        self.open(client, operation, deadline, (Some(recorded), None), must_succeed);
+        self.open(client, operation, deadline, Some(recorded), None, must_succeed);
     }
 
     /// Opens an operation of the history, or of the data clients, and takes its first step.
@@ -213,7 +213,8 @@ impl World {
         client: usize,
         operation: Operation,
         deadline: u64,
-        (recorded, data): (Option<u64>, Option<u64>),
+        recorded: Option<u64>,
+        data: Option<u64>,
         must_succeed: Option<u32>,
     ) {
         let here = &mut self.clients[client];

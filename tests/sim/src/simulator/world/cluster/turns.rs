@@ -253,7 +253,8 @@ impl World {
 
     pub(crate) fn arrive(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         build: Level,
         mut messages: Vec<PeerMessage>,
         on: Option<Connection>,

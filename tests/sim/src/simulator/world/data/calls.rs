@@ -136,7 +136,7 @@ impl World {
         if is_new {
             self.trace.log(self.now, || format!("c{client} asks data {number}: {operation:?}"));
             self.data.calls_open += 1;
-            self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
+            self.open(client, operation, self.now + self.plan.workload.deadline_micros, None, Some(number), None);
         }
         is_new
     }

@@ -57,7 +57,7 @@ impl World {
         if is_new {
             self.trace.log(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
             self.data.calls_open += 1;
-            self.open(client, Operation::Transact(Box::new(transaction)), deadline, (None, Some(number)), None);
+            self.open(client, Operation::Transact(Box::new(transaction)), deadline, None, Some(number), None);
         }
         is_new
     }

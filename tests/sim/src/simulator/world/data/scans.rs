@@ -85,7 +85,7 @@ impl World {
     }
 
     fn ask_for_scan(&mut self, number: u64, client: usize, operation: Operation) {
-        self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
+        self.open(client, operation, self.now + self.plan.workload.deadline_micros, None, Some(number), None);
     }
 
     /// Takes pages, until the scan is done or has to ask shards.

@@ -189,7 +189,7 @@ impl World {
         for (news, token) in news {
             self.trace.log(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
             let now = self.observer.own_moment();
-            match self.read_news(number, &news, token, (breaks_off, now)) {
+            match self.read_news(number, &news, token, breaks_off, now) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(what) => return self.fail(watch::NAME, format!("watch {number}: {what}")),
@@ -212,7 +212,8 @@ impl World {
         number: usize,
         news: &News,
         token: WatchToken,
-        (may_break_off, now): (bool, Moment),
+        may_break_off: bool,
+        now: Moment,
     ) -> Result<bool, String> {
         let watching = &mut self.data.watches[number];
         let versions = &self.data.versions;

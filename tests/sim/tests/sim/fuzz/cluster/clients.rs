@@ -134,7 +134,7 @@ impl Clients {
                 let is_ours = by == RequestId(0) || self.writes.get(&by) == Some(&asked.shard);
                 assert!(is_ours, "a read of shard {} saw what nobody wrote there: {entry:?}", asked.shard);
                 if judged {
-                    self.judge_read(asked, wanted, (revision, by), *age_micros, now);
+                    self.judge_read(asked, wanted, revision, by, *age_micros, now);
                 }
                 self.read.insert(id, revision);
             }
@@ -148,7 +148,8 @@ impl Clients {
         &mut self,
         asked: PendingRequest,
         wanted: Consistency,
-        (revision, by): (Revision, RequestId),
+        revision: Revision,
+        by: RequestId,
         age_micros: Option<u64>,
         now: Time,
     ) {

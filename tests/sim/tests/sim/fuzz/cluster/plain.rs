@@ -83,7 +83,7 @@ pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, in
             }
             PeerMessage::LeadershipAnswer { round, shards, .. } => {
                 let lies =
-                    asked.round.is_some_and(|asked| is_lying_response(map, at.id(), *from, (asked, *round), shards));
+                    asked.round.is_some_and(|asked| is_lying_response(map, at.id(), *from, asked, *round, shards));
                 (lies, LieSubject::Several)
             }
             message => {
@@ -147,7 +147,8 @@ fn is_lying_response(
     map: &ShardMap,
     to: NodeId,
     from: NodeId,
-    (asked, answered): (LeadershipRound, LeadershipRound),
+    asked: LeadershipRound,
+    answered: LeadershipRound,
     shards: &[ShardId],
 ) -> bool {
     // An answer to a round before the node's last start may simply be late.

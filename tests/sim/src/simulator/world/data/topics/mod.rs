@@ -164,7 +164,7 @@ impl World {
         let wait_millis = if let Operation::AwaitMessages(wait) = &operation { wait.millis } else { 0 };
         let Operation::Transact(transaction) = operation else {
             let deadline = self.now + self.plan.workload.deadline_micros + 1_000 * wait_millis;
-            return self.open(client, operation, deadline, (None, Some(number)), None);
+            return self.open(client, operation, deadline, None, Some(number), None);
         };
 
         transaction.topic.iter().for_each(|command| self.data.topic_checker.called(command, self.now));
