@@ -39,7 +39,7 @@ use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
 pub(crate) use self::reader::{charge, wait_for_revocation};
-pub(crate) use self::relay::{RemoteOperation, relay_target};
+pub(crate) use self::relay::{Recipient, RemoteOperation};
 pub(crate) use self::scan::ScanPages;
 
 /// Gives clients access to the whole cluster's data through this node, by routing each request to the right replica.
@@ -151,7 +151,7 @@ impl Gateway {
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
         let forwarder = self.forwarder(&remote.call);
-        remote.send_to(to, Epoch(0), shared, &*shared.view.known_map()?, forwarder).await
+        remote.send_to(to, Recipient::Replica(Epoch(0)), shared, &*shared.view.known_map()?, forwarder).await
     }
 
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {

@@ -27,13 +27,34 @@ use crate::{
     shared::{Shared, view::ClusterView},
 };
 
-/// Flag bit that marks a request's epoch field as holding the id of the node to relay to. No real shard epoch has this
-/// bit set.
-const RELAY_FLAG: u64 = 1 << 63;
+/// The recipient of a forwarded operation, as encoded in the operation's `epoch` field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    /// The receiving node's own replica runs the operation. Holds the expected shard epoch, or 0 to skip that check.
+    Replica(Epoch),
+    /// The receiving node relays the operation to the given node.
+    RelayTo(NodeId),
+}
 
-/// Decodes the relay target from a request's epoch field. Returns `None` if the field holds an ordinary shard epoch.
-pub(crate) fn relay_target(epoch: u64) -> Option<NodeId> {
-    epoch.checked_sub(RELAY_FLAG).map(NodeId)
+impl Recipient {
+    /// Set in the `epoch` field when the remaining bits are a node id. No shard's epoch has this bit.
+    const RELAY_FLAG: u64 = 1 << 63;
+
+    /// Returns the value to send in an operation's `epoch` field.
+    fn encode(self) -> Epoch {
+        match self {
+            Self::Replica(epoch) => epoch,
+            Self::RelayTo(node) => Epoch(Self::RELAY_FLAG + node.0),
+        }
+    }
+
+    /// Decodes the `epoch` field of a received operation.
+    pub(crate) fn decode(field: Epoch) -> Self {
+        match field.0.checked_sub(Self::RELAY_FLAG) {
+            Some(node) => Self::RelayTo(NodeId(node)),
+            None => Self::Replica(field),
+        }
+    }
 }
 
 /// An operation to be sent to a replica on another node.
@@ -74,7 +95,7 @@ impl RemoteOperation {
             None => {
                 // Relay only if the request was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
-                let result = remote.clone().send_to(to, epoch, shared, &map, forwarder).await;
+                let result = remote.clone().send_to(to, Recipient::Replica(epoch), shared, &map, forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(relay_node).flatten() {
                     Some(through) if began.elapsed() < remote.timeout => {
                         remote.timeout = remote.timeout.saturating_sub(began.elapsed());
@@ -85,14 +106,14 @@ impl RemoteOperation {
             }
         };
 
-        remote.send_to(through, Epoch(RELAY_FLAG + to.0), shared, &map, forwarder).await
+        remote.send_to(through, Recipient::RelayTo(to), shared, &map, forwarder).await
     }
 
     /// Sends the operation directly to `node` on the forwarder's stream.
     pub(super) async fn send_to(
         self,
         node: NodeId,
-        epoch: Epoch,
+        recipient: Recipient,
         shared: &Shared,
         map: &CheckedMap,
         forwarder: &Forwarder,
@@ -108,6 +129,7 @@ impl RemoteOperation {
             return Err(Error::not_applied(ErrorKind::NoQuorum, format!("a test has cut the link to node {node}")));
         }
 
+        let epoch = recipient.encode();
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
             return Box::pin(super::traced::forward(shared, self, node, address, epoch)).await;
@@ -149,5 +171,26 @@ struct MemberDialer {
 impl Dial for MemberDialer {
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
         Box::pin(self.dialer.connect_member(self.view.peer_addresses(node), address, PingFrequency::Frequent))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes of different releases exchange these values, so they must never change.
+    #[test]
+    fn recipients_keep_their_wire_values() {
+        for (recipient, wire) in [
+            (Recipient::Replica(Epoch(0)), 0),
+            (Recipient::Replica(Epoch(7)), 7),
+            (Recipient::Replica(Epoch(0x7fff_ffff_ffff_ffff)), 0x7fff_ffff_ffff_ffff),
+            (Recipient::RelayTo(NodeId(0)), 0x8000_0000_0000_0000),
+            (Recipient::RelayTo(NodeId(7)), 0x8000_0000_0000_0007),
+            (Recipient::RelayTo(NodeId(0x7fff_ffff_ffff_ffff)), 0xffff_ffff_ffff_ffff),
+        ] {
+            assert_eq!(recipient.encode(), Epoch(wire));
+            assert_eq!(Recipient::decode(Epoch(wire)), recipient);
+        }
     }
 }

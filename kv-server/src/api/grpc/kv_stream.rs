@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     access::{Admission, Caller},
-    api::gateway::{Gateway, RemoteOperation, relay_target},
+    api::gateway::{Gateway, Recipient, RemoteOperation},
     convert::{
         error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, method_of, operation_from_wire,
     },
@@ -197,9 +197,12 @@ impl StreamReader {
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
-            let relay = relay_target(op.epoch)
-                .filter(|_| self.caller.is_forwarded() || self.shared.security.tls.is_none())
-                .and_then(|to| Some((to, op.operation.clone()?)));
+            let relay = match Recipient::decode(Epoch(op.epoch)) {
+                Recipient::RelayTo(to) if self.caller.is_forwarded() || self.shared.security.tls.is_none() => {
+                    op.operation.clone().map(|call| (to, call))
+                }
+                Recipient::RelayTo(_) | Recipient::Replica(_) => None,
+            };
             let admitted = if self.sender.begin_operation() {
                 operation_from_wire(op.operation)
                     .and_then(|mut operation| Ok((admission.admit(&mut operation, UserId(op.user))?, operation)))

@@ -33,7 +33,7 @@ use self::{
 };
 use super::{
     reader::{self, RangeReader, Source},
-    relay::{RemoteOperation, forwarder},
+    relay::{Recipient, RemoteOperation, forwarder},
 };
 use crate::{
     access::Caller,
@@ -263,7 +263,7 @@ impl WatchDriver {
         let sent = if poll.changes().after.is_none() {
             remote.send(Epoch(0), shared, &lane).await
         } else {
-            remote.send_to(node, Epoch(0), shared, &*shared.view.known_map()?, &lane).await
+            remote.send_to(node, Recipient::Replica(Epoch(0)), shared, &*shared.view.known_map()?, &lane).await
         };
         match sent? {
             v1::result::Result::Changes(changes) => {
