@@ -73,6 +73,7 @@ mod transactions;
 use self::{
     lock_recovery::LockRecovery,
     own_requests::{PEER_STEP_TIMEOUT_MICROS, Requester},
+    relayed_steps::StepRecipient,
     step_sender::{EndedStep, StepPurpose, StepSender},
     transactions::Transactions,
 };
@@ -131,7 +132,7 @@ impl Coordinator {
         // A step that comes on a detour is passed on to the leader. Any other goes to the replica here like a client's
         // request, and its reply goes back to the peer.
         if let Some((shard, step)) =
-            self.sender.relayed_steps.relay_step(from, number, shard, step, shards.replicas, cx)
+            self.sender.relayed_steps.relay_step(from, number, StepRecipient::decode(shard), step, shards.replicas, cx)
         {
             let asker = Requester::Peer(from, number);
             self.sender.own_requests.submit(asker, shard, Operation::Step(step), PEER_STEP_TIMEOUT_MICROS, shards, cx);

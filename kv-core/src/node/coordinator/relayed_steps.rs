@@ -19,8 +19,33 @@ use crate::{
     turn::{Context, io::Output, message::PeerMessage},
 };
 
-/// The mark. No shard has an id with this bit.
-const RELAY_FLAG: u64 = 1 << 63;
+/// The recipient of a two-phase commit step, as encoded in the `shard` field of [`PeerMessage::Step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StepRecipient {
+    /// The receiving node's own replica of the shard handles the step.
+    Replica(ShardId),
+    /// The receiving node relays the step to the shard's leader, if it knows of a leader on another node.
+    RelayToLeader(ShardId),
+}
+
+impl StepRecipient {
+    /// Set in the `shard` field to request relaying. No shard's id has this bit.
+    const RELAY_FLAG: u64 = 1 << 63;
+
+    /// Returns the value to send in a step message's `shard` field.
+    pub(super) fn encode(self) -> ShardId {
+        match self {
+            Self::Replica(shard) => shard,
+            Self::RelayToLeader(shard) => ShardId(shard.0 | Self::RELAY_FLAG),
+        }
+    }
+
+    /// Decodes the `shard` field of a received step message.
+    pub(super) fn decode(field: ShardId) -> Self {
+        let shard = ShardId(field.0 & !Self::RELAY_FLAG);
+        if shard == field { Self::Replica(shard) } else { Self::RelayToLeader(shard) }
+    }
+}
 
 /// The steps that this node has passed on, by its own numbers for them.
 #[derive(Default)]
@@ -35,17 +60,10 @@ struct RelayedStep {
 }
 
 impl RelayedSteps {
-    /// The marked id under which to send a step again, if the node `from` has named a leader that this one does not
-    /// hear.
-    pub(super) fn flagged_shard_id(
-        shard: ShardId,
-        from: NodeId,
-        leader: Option<NodeId>,
-        peers: &Peers,
-        view: NodeView<'_>,
-    ) -> Option<ShardId> {
+    /// Checks whether to resend a step through the node `from`, which named a `leader` that this node can't reach.
+    pub(super) fn should_relay(from: NodeId, leader: Option<NodeId>, peers: &Peers, view: NodeView<'_>) -> bool {
         let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.is_connected(leader));
-        (is_cut_off && view.level() >= Level::DETOURS).then_some(ShardId(shard.0 | RELAY_FLAG))
+        is_cut_off && view.level() >= Level::DETOURS
     }
 
     /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
@@ -53,18 +71,21 @@ impl RelayedSteps {
         &mut self,
         sender: NodeId,
         number: u64,
-        marked: ShardId,
+        recipient: StepRecipient,
         step: Box<Step>,
         replicas: &Replicas,
         cx: &mut Context<'_>,
     ) -> Option<(ShardId, Box<Step>)> {
-        let shard = ShardId(marked.0 & !RELAY_FLAG);
-        let leader = replicas.get(shard).filter(|_| shard != marked).and_then(Replica::leader);
+        let shard = match recipient {
+            StepRecipient::Replica(shard) => return Some((shard, step)),
+            StepRecipient::RelayToLeader(shard) => shard,
+        };
+        let leader = replicas.get(shard).and_then(Replica::leader);
         let Some(to) = leader.filter(|leader| *leader != cx.node) else { return Some((shard, step)) };
         let own = cx.unique.next_number();
         self.0.insert(own, RelayedStep { sender, number, until: cx.steady.plus_micros(PEER_STEP_TIMEOUT_MICROS) });
         // The step goes on without the mark, so it is passed on at most once.
-        cx.send(to, PeerMessage::Step { shard, number: own, step });
+        cx.send(to, PeerMessage::Step { shard: StepRecipient::Replica(shard).encode(), number: own, step });
         None
     }
 
@@ -84,5 +105,26 @@ impl RelayedSteps {
     /// Forgets the steps that got no answer in time.
     pub(super) fn tick(&mut self, steady: Time) {
         self.0.retain(|_, passed| steady < passed.until);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes of different releases exchange these values, so they must never change.
+    #[test]
+    fn recipients_keep_their_wire_values() {
+        for (recipient, wire) in [
+            (StepRecipient::Replica(ShardId(0)), 0),
+            (StepRecipient::Replica(ShardId(7)), 7),
+            (StepRecipient::Replica(ShardId(0x7fff_ffff_ffff_ffff)), 0x7fff_ffff_ffff_ffff),
+            (StepRecipient::RelayToLeader(ShardId(0)), 0x8000_0000_0000_0000),
+            (StepRecipient::RelayToLeader(ShardId(7)), 0x8000_0000_0000_0007),
+            (StepRecipient::RelayToLeader(ShardId(0x7fff_ffff_ffff_ffff)), 0xffff_ffff_ffff_ffff),
+        ] {
+            assert_eq!(recipient.encode(), ShardId(wire));
+            assert_eq!(StepRecipient::decode(ShardId(wire)), recipient);
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     own_requests::{OwnRequests, Requester},
-    relayed_steps::RelayedSteps,
+    relayed_steps::{RelayedSteps, StepRecipient},
 };
 use crate::{
     model::{
@@ -147,7 +147,9 @@ impl StepSender {
                     let micros = deadline.micros_since(cx.steady);
                     self.own_requests.submit(Requester::Step(number), shard, Operation::Step(step), micros, shards, cx);
                 }
-                Some((to, shard)) => cx.send(to, PeerMessage::Step { shard, number, step }),
+                Some((to, shard)) => {
+                    cx.send(to, PeerMessage::Step { shard: StepRecipient::Replica(shard).encode(), number, step });
+                }
                 None => shards.map_sync.fetch_soon(),
             }
         }
@@ -207,13 +209,14 @@ impl StepSender {
             }
             (Err(failure), Some(shard)) => {
                 // If the peer names a leader that this node can't reach, the peer is asked once to pass the step on.
-                let relay_shard =
-                    RelayedSteps::flagged_shard_id(shard, from, failure.leader, shards.peers, NodeView::of(cx));
-                let Some(marked) = relay_shard.filter(|_| !pending.is_relayed) else {
+                if pending.is_relayed
+                    || !RelayedSteps::should_relay(from, failure.leader, shards.peers, NodeView::of(cx))
+                {
                     let retry = self.handle_failure(&mut pending, from, shard, failure, shards, cx);
                     return self.retry(number, pending, retry, failure.kind, shards, cx);
-                };
-                cx.send(from, PeerMessage::Step { shard: marked, number, step: Box::new(pending.step.clone()) });
+                }
+                let shard = StepRecipient::RelayToLeader(shard).encode();
+                cx.send(from, PeerMessage::Step { shard, number, step: Box::new(pending.step.clone()) });
                 pending.is_relayed = true;
             }
             // The failure of an earlier sending says nothing about the present one.
