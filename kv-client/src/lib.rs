@@ -14,6 +14,19 @@
 //! # }
 //! ```
 //!
+//! # Everyday calls
+//! Start with [`Client`]. Each call returns a builder: set its options, then await it.
+//!
+//! | call | builder | result |
+//! |---|---|---|
+//! | [`Client::get`] | [`Get`] | the key's [`Entry`], with its value and [`Revision`], or `None` |
+//! | [`Client::put`] | [`Put`] | a [`Receipt`] |
+//! | [`Client::delete`] | [`Delete`] | a [`Receipt`] |
+//!
+//! [`Client::update`] is a read-modify-write that retries on conflicts. [`Consistency`] sets how stale a read may be,
+//! and [`Durability`] sets when a write is acknowledged. A failed call returns an [`Error`]. To configure timeouts or
+//! TLS, use [`ClientBuilder`].
+//!
 //! # Beyond get and put
 //! | feature | see |
 //! |---|---|
@@ -29,6 +42,7 @@
 //! | values of any size | [`Client::blobs`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
 //! | bounded-staleness reads from a client-side cache | [`ClientBuilder::near_cache`] |
+//! | cluster status, membership and users | [`admin`] |
 //!
 //! # Guarantees
 //! * **A write is applied at most once**, however often it is retried. Each write carries a sequence number within the
@@ -94,12 +108,11 @@ mod tools;
 #[cfg(all(test, feature = "cli"))]
 mod fuzz;
 
-pub use admin::status::{
-    ClusterDetail,
-    report::{
-        ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport, ReplicaStatus, Role,
-        ShardStatus,
-    },
+// These are documented in `admin`, so that the front page lists only the types that applications use.
+#[doc(no_inline)]
+pub use admin::{
+    ClusterDetail, ClusterId, ClusterStatus, Epoch, Followed, LogIndex, MapVersion, NodeDetail, NodeReport, NodeStatus,
+    ProcessUsage, ReplicaReport, ReplicaStatus, Role, ShardStatus, Term,
 };
 #[doc(hidden)] // Only for kv-server.
 pub use api::backend::Relay;
@@ -137,7 +150,7 @@ pub use api::{
 };
 pub use bytes::Bytes;
 pub use kv_core::totals::Totals;
-pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
+pub use kv_core::types::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
     keys::{KeyOrKeys, Keys},

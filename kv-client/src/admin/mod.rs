@@ -55,10 +55,15 @@ pub use self::{
         progress::Progress,
     },
     status::{
+        ClusterDetail,
         broken_links::BrokenLink,
         layout::{Layout, Node, Plan, Replica, Shard, Standing},
         outlook::{Outlook, RepairHold},
         reason::{Reason, Step},
+        report::{
+            ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport, ReplicaStatus,
+            Role, ShardStatus,
+        },
         settings::Setting,
     },
     users::{
@@ -66,4 +71,7 @@ pub use self::{
         rights::{Limits, Rights},
     },
 };
-pub use kv_core::placement::Tolerance;
+pub use kv_core::{
+    placement::Tolerance,
+    types::{ClusterId, Epoch, LogIndex, MapVersion, Term},
+};
