@@ -1,16 +1,16 @@
-//! The disk as the algorithm needs it: segments of the log, immutable files, and the key index.
+//! The storage interfaces that the core needs: WAL segments, immutable files, and the key index.
 //!
-//! The shell implements these three traits on real files. The simulator implements them on a disk that loses, tears and
-//! corrupts data. Nothing is durable before the matching sync has returned `Ok`. All calls are synchronous, and made on
-//! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and
-//! [`StateStore::scan_in_turn`], which a turn may call at the same time.
+//! The server implements these three traits on real files. The simulator implements them on a disk that loses, tears
+//! and corrupts writes. Nothing is durable until the corresponding sync has returned `Ok`. All calls are synchronous,
+//! and are made on the WAL thread or the checkpoint thread. The exceptions are [`StateStore::get`] and
+//! [`StateStore::scan_in_turn`], which the event loop may call concurrently.
 //!
-//! Invariant: a failed write or sync stops the process and is never retried, because the content of the disk is then
-//! unknown. The exception is a full disk, if nothing depends on the file yet, as with a checkpoint or a peer's files:
-//! then the file is removed, and written again later.
+//! Invariant: a failed write or sync terminates the process and is never retried, because the disk's contents are then
+//! unknown. The exception is a full disk while writing a file that nothing depends on yet, such as a checkpoint or
+//! files received from a peer. That file is removed and written again later.
 //!
-//! *Caveat*: a disk that reports a sync which it has not done can lose votes and acknowledged writes. The node can't
-//! notice that.
+//! *Caveat*: a disk that acknowledges a sync without performing it can lose votes and acknowledged writes. The node
+//! cannot detect this.
 
 use bytes::Bytes;
 
@@ -20,211 +20,223 @@ pub use super::{
     store::{Change, Replaced, StateStore},
 };
 
-/// The kind of a disk error.
+/// The category of a disk error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskErrorKind {
-    /// The disk is full, or another program is in the way of a new file. A later attempt may succeed.
+    /// The disk is full, or another program is preventing a new file from being created. Retrying later may succeed.
     Full,
-    /// There is no such file.
+    /// The file does not exist.
     NotFound,
-    /// The device or the file system failed.
+    /// The device or the file system reported an IO error.
     Io,
 }
 
-/// A failed call to a disk.
+/// An error returned by a disk operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct DiskError {
-    /// The kind of the error.
+    /// The category of the error, for example a full disk or a missing file.
     pub kind: DiskErrorKind,
-    /// The operation that failed, with the system's error, for people.
+    /// A human-readable description of the failed operation, including the operating system's error.
     pub message: String,
 }
 
 impl DiskError {
-    /// An error with its message.
+    /// Creates a disk error with the given kind and message.
     pub fn new(kind: DiskErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }
 }
 
-/// The number of a log segment, which is also its file's name. Numbers only grow: a segment that is reused gets a new
-/// one.
+/// The sequence number of a WAL segment, which is also its file name. Numbers only increase: a recycled segment gets a
+/// new number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentNumber(pub u64);
 
-/// The directory of the log: segments of one fixed size.
+/// The directory that holds a node's WAL, as segment files of one fixed size.
 pub trait LogDisk {
-    /// All segments with their sizes in bytes, ascending by number.
+    /// Lists all WAL segments with their sizes in bytes, in ascending order of segment number.
     ///
     /// # Errors
-    /// If the directory can't be read.
+    /// Fails if the directory can't be read.
     fn segments(&mut self) -> Result<Vec<(SegmentNumber, u64)>, DiskError>;
 
-    /// Starts to prepare the next [`LogDisk::create`] with this number of bytes in the background, unless that has been
-    /// started. Returns `true` once that call will be quick; a disk that prepares nothing always does. No segment
-    /// exists before the call.
+    /// Starts preallocating a segment of `bytes` bytes in the background for the next [`LogDisk::create`], unless this
+    /// has already started. Returns `true` once `create` would return quickly. An implementation that does not
+    /// preallocate always returns `true`. The segment does not exist until `create` is called.
     ///
     /// # Errors
-    /// `Full` if there is no room.
+    /// Returns `Full` if the disk is out of space.
     fn prepare(&mut self, bytes: u64) -> Result<bool, DiskError> {
         let _ = bytes;
         Ok(true)
     }
 
-    /// Makes a segment of `bytes` zeros: allocated, written, synced, and its name synced in the directory.
+    /// Creates a WAL segment filled with `bytes` zeros. The file is allocated, written and synced, and so is its
+    /// directory entry.
     ///
     /// # Errors
-    /// `Full` if there is no room; then no segment of that number is left behind.
+    /// Returns `Full` if the disk is out of space. In that case, no segment with this number is left behind.
     fn create(&mut self, segment: SegmentNumber, bytes: u64) -> Result<(), DiskError>;
 
-    /// Renames an old segment to a new number, without changing its content, and syncs the directory.
+    /// Recycles an old WAL segment by renaming it to a new number, without changing its contents, and syncs the
+    /// directory.
     ///
     /// # Errors
-    /// If it can't be renamed or the directory can't be synced.
+    /// Fails if the segment can't be renamed or the directory can't be synced.
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError>;
 
-    /// Removes a segment and syncs the directory. Its space may be freed later, but in time for a [`LogDisk::create`].
+    /// Removes a WAL segment and syncs the directory. The space may be freed later, but in time for a
+    /// [`LogDisk::create`].
     ///
     /// # Errors
-    /// If it can't be removed or the directory can't be synced.
+    /// Fails if the segment can't be removed or the directory can't be synced.
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError>;
 
-    /// Fills `into` with the bytes from `offset` on.
+    /// Fills `into` with the segment's bytes starting at `offset`.
     ///
     /// # Errors
-    /// If not all of them can be read.
+    /// Fails if the buffer can't be filled completely.
     fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError>;
 
-    /// Writes within the segment's size. Not durable before [`LogDisk::sync`].
+    /// Writes `bytes` at `offset`, which must stay within the segment's size. The write is not durable until
+    /// [`LogDisk::sync`] returns.
     ///
     /// # Errors
-    /// If it can't be written completely. The disk's content is then unknown.
+    /// Fails if the bytes can't be written completely. The disk's contents are then unknown.
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
-    /// Makes all earlier writes to the segment durable.
+    /// Fsyncs the segment, making all earlier writes to it durable.
     ///
     /// # Errors
-    /// If it can't. The disk's content is then unknown, and a second sync would prove nothing.
+    /// Fails if the sync fails. The disk's contents are then unknown, and a successful retry would not guarantee
+    /// anything.
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError>;
 
-    /// Makes the directory's names durable.
+    /// Fsyncs the WAL directory, making its entries durable.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if the directory can't be synced.
     fn sync_directory(&mut self) -> Result<(), DiskError>;
 }
 
-/// A directory tree of few files. Paths are relative, with `/` between names. All files are written once and never
-/// changed, except for the one with the starts of the directory ([`crate::membership::identity::STARTS_PATH`]).
+/// A directory tree that holds a small number of files. Paths are relative and use `/` as the separator. All files are
+/// written once and never modified, except for the data directory's start history
+/// ([`crate::membership::identity::STARTS_PATH`]).
 pub trait FileDisk: FileSource {
-    /// Names of the files and directories in a directory, sorted; empty if it does not exist.
+    /// Returns the sorted names of the files and subdirectories in a directory, or an empty list if the directory does
+    /// not exist.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the directory can't be read.
     fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError>;
 
-    /// Makes a directory and its parents, and syncs their names. The names of existing directories are synced too, the
-    /// first time that this handle meets them: an earlier process may have been stopped before it did so, and a power
-    /// failure would then remove everything that was written into them since.
+    /// Creates a directory and any missing parents, and syncs their directory entries.
+    ///
+    /// The entries of existing directories are also synced the first time this handle encounters them. An earlier
+    /// process may have stopped before syncing them, in which case a power failure would lose everything written into
+    /// them since.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if a directory can't be created or synced.
     fn create_directory(&mut self, directory: &str) -> Result<(), DiskError>;
 
-    /// Writes at an offset, making the file if it does not exist. Not durable before [`FileDisk::sync`] and, for a new
-    /// file's name, [`FileDisk::sync_directory`].
+    /// Writes `bytes` at `offset`, creating the file if it does not exist. The data is not durable until
+    /// [`FileDisk::sync`] returns. A new file also needs [`FileDisk::sync_directory`].
     ///
     /// # Errors
-    /// `Full` if there is no room.
+    /// Returns `Full` if the disk is out of space.
     fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
 
-    /// Makes a file's bytes durable. Like [`FileDisk::forget_cached`], it also makes later reads come from the device
-    /// and not from the system's cache, so that reading back shows what is on the disk.
+    /// Fsyncs a file, making its contents durable. Like [`FileDisk::forget_cached`], this also evicts the file from the
+    /// page cache, so that reading it back shows what is actually on disk.
     ///
     /// # Errors
-    /// If it can't. The disk's content is then unknown.
+    /// Fails if the sync fails. The disk's contents are then unknown.
     fn sync(&mut self, path: &str) -> Result<(), DiskError>;
 
-    /// Drops a file's synced bytes from the system's cache, so that the next read comes from the device. Does nothing
-    /// for a disk without a cache, or where the system does not support it.
+    /// Evicts a file's synced data from the page cache, so that the next read goes to the device. Does nothing if the
+    /// disk has no cache, or if the operating system does not support this.
     ///
     /// # Errors
-    /// If the file can't be opened.
+    /// Fails if the file can't be opened.
     fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
         let _ = path;
         Ok(())
     }
 
-    /// Does the same for the next `bytes` bytes of a caller that reads a file from its start, and leaves most of the
-    /// rest in the cache.
+    /// Evicts the `bytes` bytes at `offset` from the page cache, and leaves most of the rest of the file cached.
+    /// Intended for a caller that reads the file sequentially from the start, and calls this before each read.
     ///
     /// # Errors
-    /// If the file can't be opened.
+    /// Fails if the file can't be opened.
     fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
         let _ = (path, offset, bytes);
         Ok(())
     }
 
-    /// Makes a directory's names durable.
+    /// Fsyncs a directory, making its entries durable.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if the directory can't be synced.
     fn sync_directory(&mut self, directory: &str) -> Result<(), DiskError>;
 
-    /// Reads up to `bytes_max` bytes from `offset`; fewer only at the end of the file.
+    /// Reads up to `bytes_max` bytes starting at `offset`. Returns fewer bytes only at the end of the file.
     ///
     /// # Errors
-    /// `NotFound`, or `Io`.
+    /// Returns `NotFound` if the file does not exist, or `Io` if the read fails.
     fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
 
-    /// A file's size in bytes; `None` if it does not exist.
+    /// Returns a file's size in bytes, or `None` if the file does not exist.
     ///
     /// # Errors
-    /// If it can't be determined.
+    /// Fails if the size can't be determined.
     fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
 
-    /// Whether another program has changed or deleted a file since it was written. Not every disk can tell.
+    /// Returns whether another program has modified or deleted the file since it was written. Implementations that
+    /// cannot detect this return `false`.
     fn is_disturbed(&mut self, path: &str) -> bool {
         let _ = path;
         false
     }
 
-    /// Renames a file or a directory, replacing a file of that name. Durable after both directories are synced.
+    /// Renames a file or directory, replacing any existing file at `to`. The rename is durable once both parent
+    /// directories are synced.
     ///
     /// # Errors
-    /// `NotFound`, or `Io`.
+    /// Returns `NotFound` if the source does not exist, or `Io` if the rename fails.
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError>;
 
-    /// Gives a file a second name, which must not exist yet: a hard link. Durable after the file and the new name's
-    /// directory are synced. Returns `false` if the disk makes no such link, so that the file has to be copied.
+    /// Creates a hard link to `from` at `to`, which must not exist yet. The link is durable once the file and the
+    /// link's directory are synced. Returns `false` if the disk can't create the link, in which case the caller has to
+    /// copy the file.
     ///
     /// # Errors
-    /// If the disk has failed.
+    /// Fails if the disk reports an error.
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
         let _ = (from, to);
         Ok(false)
     }
 
-    /// Removes a file, or a directory with all in it. Does nothing if it does not exist.
+    /// Removes a file, or a directory and all its contents. Does nothing if the path does not exist.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if the path can't be removed.
     fn remove(&mut self, path: &str) -> Result<(), DiskError>;
 }
 
-/// Files that can be read: those of a disk, or those of a backup.
+/// Read-only access to a set of files, either on a local disk or in a backup.
 pub trait FileSource {
-    /// As [`FileDisk::size`].
+    /// Returns a file's size in bytes, or `None` if the file does not exist, like [`FileDisk::size`].
     ///
     /// # Errors
-    /// If it can't be determined.
+    /// Fails if the size can't be determined.
     fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
 
-    /// As [`FileDisk::read`].
+    /// Reads up to `bytes_max` bytes starting at `offset`, like [`FileDisk::read`].
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the file can't be read.
     fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
 }
 
@@ -238,15 +250,16 @@ impl<F: FileDisk> FileSource for F {
     }
 }
 
-/// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.
+/// Atomically replaces a small file in the disk's root directory. After a crash, the file has either its complete new
+/// contents or its old contents.
 ///
 /// # Errors
-/// `Full` if there is no room; then the file of before stays.
+/// Returns `Full` if the disk is out of space, in which case the old file is kept.
 pub fn replace_file(disk: &mut impl FileDisk, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
     let unfinished = format!("{path}.new");
     disk.remove(&unfinished)?;
     if let Err(error) = disk.write(&unfinished, 0, bytes).and_then(|()| disk.sync(&unfinished)) {
-        // The part that was written only takes room.
+        // Remove the partial file, which would only waste space.
         disk.remove(&unfinished)?;
         return Err(error);
     }

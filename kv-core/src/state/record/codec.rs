@@ -1,6 +1,6 @@
-//! The encoding of a shard's state: the keys of records, the records of entries, and the state header.
+//! The storage encoding of a shard's state: record keys, the records that hold user entries, and the state header.
 //!
-//! Every value has exactly one encoding, because digests are computed from it.
+//! The encoding is canonical (every value has exactly one encoding), because state digests are computed from it.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -26,14 +26,16 @@ use crate::model::{
 };
 
 const HEADER_FORMAT: u8 = 1;
-/// The format of a header with a level above the first, which follows.
+/// Format byte of a state header whose feature level is above `Level::FIRST`. The level follows this byte.
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
-/// The same for a shard that has a time. That follows the header, with the time of each split.
+/// Format byte of a state header that has both a feature level and a nonzero shard time. The time is stored after the
+/// fields of the previous format, followed by the time of each pending split.
 const HEADER_FORMAT_WITH_TIME: u8 = 3;
-/// A flag of these two, from level 3 on: the notes of backups come last, with the restore of each split.
+/// Flag that can be combined with header formats 2 and 3, from feature level 3 on. It indicates that the header ends
+/// with the shard's backup and restore status, followed by the restore status of each pending split.
 const HEADER_WITH_NOTES: u8 = 0x80;
 
-/// The record key of a user's key.
+/// Returns the record key under which a user key's entry is stored.
 #[must_use]
 pub fn entry_key(key: &Key) -> RecordKey {
     let name = key.as_bytes();
@@ -47,19 +49,19 @@ pub fn entry_key(key: &Key) -> RecordKey {
     }
 }
 
-/// The record key of a session.
+/// Returns the record key under which a session is stored.
 #[must_use]
 pub fn session_key(session: SessionId) -> RecordKey {
     numbered_key(SPACE_SESSIONS, session.0)
 }
 
-/// The record key of a node's description.
+/// Returns the record key under which a node's description is stored.
 #[must_use]
 pub fn node_key(node: NodeId) -> RecordKey {
     numbered_key(SPACE_NODES, node.0)
 }
 
-/// The session of a record key; `None` if the record is no session.
+/// Extracts the session id from a record key, or returns `None` if the key is not a session key.
 #[must_use]
 pub fn session_of_key(key: &[u8]) -> Option<SessionId> {
     let (space, number) = key.split_first()?;
@@ -74,7 +76,7 @@ fn numbered_key(space: u8, number: u64) -> RecordKey {
     out
 }
 
-/// The record key that orders a key by its deadline.
+/// Returns the record key that lists a user key in the expiry index. These record keys sort by deadline.
 #[must_use]
 pub fn deadline_key(deadline: LogTime, key: &Key) -> RecordKey {
     let mut out = numbered_key(SPACE_DEADLINES, deadline.0);
@@ -82,21 +84,24 @@ pub fn deadline_key(deadline: LogTime, key: &Key) -> RecordKey {
     out
 }
 
-/// The deadline and the user's key in such a record key; `None` if it is another.
+/// Parses a record key built by `deadline_key` into the deadline and the user key. Returns `None` for any other kind of
+/// record key.
 #[must_use]
 pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
     let (deadline, name) = key.strip_prefix(&[SPACE_DEADLINES])?.split_first_chunk()?;
     Some((LogTime(u64::from_be_bytes(*deadline)), name))
 }
 
-/// The key of the record that puts a lock on the list of a primary shard.
+/// Returns the key of the record that puts `lock` on the commit list of the primary shard that owns ring position
+/// `primary`.
 #[must_use]
 pub fn commit_list_key(primary: Position, lock: LockId) -> RecordKey {
     let numbers = [primary.0, lock.position.0, lock.revision.0];
     [SPACE_COMMIT_LIST].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
 }
 
-/// The primary shard and the lock in such a record key; `None` if it is another.
+/// Parses a record key built by `commit_list_key` into the primary shard's ring position and the lock id. Returns
+/// `None` for any other kind of record key.
 #[must_use]
 pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_COMMIT_LIST])?.as_chunks() else { return None };
@@ -104,7 +109,8 @@ pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
 }
 
-/// The key of a session that is kept for a new shard.
+/// Returns the record key under which a parent shard stores the copy of a session that it made for the split child
+/// `to`.
 pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
     let mut key = RecordKey::new();
     key.push(SPACE_CHILD_SESSIONS);
@@ -113,39 +119,42 @@ pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
     key
 }
 
-/// The record of a user's key.
+/// The stored record of a user key: its entry and an optional expiry deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEntry {
-    /// The entry.
+    /// The key's value and revision.
     pub entry: Entry,
-    /// The shard's time at which the key is due; `None` if it lives for ever.
+    /// The shard time at which the key expires, or `None` if it never expires.
     pub deadline: Option<LogTime>,
 }
 
 impl StoredEntry {
-    /// Milliseconds from a time until the key is due, rounded up.
+    /// Returns the key's remaining time to live at `now` in milliseconds, rounded up, or `None` if the key never
+    /// expires.
     #[must_use]
     pub fn ttl_millis(&self, now: LogTime) -> Option<u64> {
         self.deadline.map(|deadline| deadline.0.saturating_sub(now.0).div_ceil(1_000))
     }
 
-    /// Its encoding.
+    /// Encodes the deadline, revision and value as a record value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         [&record_head(self.entry.revision, self.deadline)[..], self.entry.value.as_bytes()].concat().into()
     }
 }
 
-/// Encodes the entry of a key without a deadline.
+/// Encodes the revision and value of a key that has no expiry deadline as a record value.
 #[must_use]
 pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
     [&record_head(revision, None)[..], value.as_bytes()].concat().into()
 }
 
-/// The bytes of a record before its value. No revision begins with the byte 0.
+/// Encodes the prefix that precedes the user value in a record: a zero byte and the deadline, if there is one, and then
+/// the revision. This is unambiguous because an encoded revision never starts with a zero byte.
 #[inline]
 pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
-    /// Each write passes here, and a `SmallVec` takes single bytes slowly.
+    /// A fixed-size buffer and its length. Every write goes through this code, and pushing single bytes onto a
+    /// `SmallVec` is slow.
     struct Head([u8; 24], usize);
     impl Extend<u8> for Head {
         #[inline]
@@ -165,10 +174,10 @@ pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> Smal
     SmallVec::from_buf_and_len(head.0, head.1)
 }
 
-/// Decodes what [`StoredEntry::encode`] wrote. The value is a slice of the input.
+/// Decodes a record written by [`StoredEntry::encode`]. The returned value shares the input buffer.
 ///
 /// # Errors
-/// If the bytes are damaged.
+/// Fails if the bytes are corrupt.
 #[inline]
 pub fn decode_record(bytes: Bytes) -> Result<StoredEntry, CodecError> {
     if bytes.first() != Some(&0) {
@@ -179,7 +188,8 @@ pub fn decode_record(bytes: Bytes) -> Result<StoredEntry, CodecError> {
     Ok(StoredEntry { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
 }
 
-/// The value that [`decode_record`] would find, without a look at the numbers before it; `None` if they have no end.
+/// Returns the user value in an encoded record, like [`decode_record`], but skips the deadline and revision without
+/// decoding them. Returns `None` if one of those varints is unterminated.
 #[inline]
 pub(crate) fn value_in_record(record: &[u8]) -> Option<&[u8]> {
     fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
@@ -191,10 +201,10 @@ pub(crate) fn value_in_record(record: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Decodes what [`encode_entry`] wrote. The value is a slice of the input.
+/// Decodes a record written by [`encode_entry`]. The returned value shares the input buffer.
 ///
 /// # Errors
-/// If the bytes are damaged.
+/// Fails if the bytes are corrupt.
 pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
     let mut reader = Reader::new(bytes);
     let revision = Revision(reader.varint()?);
@@ -202,21 +212,21 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
     Ok(Entry { revision, value })
 }
 
-/// Appends a footer's encoding.
+/// Encodes a checkpoint footer and appends it to `out`.
 pub fn encode_footer(footer: &Footer, out: &mut Vec<u8>) {
     encode_header(&footer.header, &footer.header.configurations, out);
     put_u128(out, footer.digest.0);
 }
 
-/// Reads what [`encode_footer`] wrote.
+/// Decodes a checkpoint footer written by [`encode_footer`].
 ///
 /// # Errors
-/// If the bytes are damaged.
+/// Fails if the bytes are corrupt.
 pub fn decode_footer(reader: &mut Reader) -> Result<Footer, CodecError> {
     Ok(Footer { header: decode_header(reader)?, digest: Digest(reader.u128()?) })
 }
 
-/// Encodes the part of a header that the digest covers: everything except the older configurations.
+/// Encodes the part of a state header that the digest covers: everything except the superseded Raft configurations.
 pub(crate) fn encode_header_for_digest(header: &StateHeader) -> Vec<u8> {
     let mut out = Vec::with_capacity(128 + 8 * header.terms.len());
     let newest = header.configurations.len().saturating_sub(1);
@@ -258,7 +268,8 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         configuration.encode(out);
     }
 
-    // Each later section has its own fields for the split children, so that the earlier sections keep their format.
+    // Fields that were added to split children later are stored in the later sections, so that the earlier sections
+    // keep their format.
     if header.level > Level::FIRST {
         put_varint(out, header.offshoots.len() as u64);
         header.offshoots.iter().for_each(|split_child| split_child.encode(out));
@@ -364,7 +375,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     })
 }
 
-/// Reads the shard's notes, and gives each split its restore.
+/// Decodes the shard's backup and restore status, and fills in the restore status of each split child.
 fn decode_notes(
     reader: &mut Reader,
     level: Level,
@@ -386,7 +397,7 @@ fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> 
     (0..count).map(|_| DroppedChild::decode(reader)).collect()
 }
 
-/// Reads the shard's generations, and gives each split its own.
+/// Decodes the shard's list of generations, and fills in the generation of each split child.
 fn decode_generations(
     reader: &mut Reader,
     split_children: &mut [SplitChild],
@@ -406,7 +417,7 @@ fn decode_generations(
     Ok(generations)
 }
 
-/// Reads the shard's time, and gives each split its own.
+/// Decodes the shard time, and fills in the split time of each split child.
 fn decode_times(reader: &mut Reader, split_children: &mut [SplitChild]) -> Result<LogTime, CodecError> {
     let time = LogTime(reader.varint()?);
     for split_child in split_children {

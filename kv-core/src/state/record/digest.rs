@@ -1,15 +1,16 @@
-//! The digest of a shard's whole state. Two replicas have the same digest if and only if they have the same state at
-//! the same index, except for a coincidence with a probability of 1 in 2^128.
+//! The digest of a shard's entire state. Two replicas have the same digest if and only if they have the same state at
+//! the same log index, barring a hash collision with a probability of 1 in 2^128.
 //!
-//! It is the sum modulo 2^128 of a hash of each live record, plus a hash of the header. With a sum, a changed record
-//! costs only two hashes (the old one is subtracted, the new one added), whatever the size of the state. The digest
-//! finds mistakes and damage, but no malicious changes, since xxh3 is not a cryptographic hash.
+//! The digest is the sum, modulo 2^128, of the hashes of all live records and the hash of the header. A sum can be
+//! updated incrementally: changing a record costs two hashes (subtract the old one, add the new one), regardless of the
+//! size of the state. The digest detects bugs and corruption but not tampering, since xxh3 is not a cryptographic hash.
 //!
-//! A checkpoint computes its digest from that of the previous one and the changed records. So a comparison at a mark
-//! covers what was written since then. Damage of older records is found by the scrub, and when a state is loaded.
+//! Each checkpoint derives its digest from the previous checkpoint's digest and the records that changed. Comparing
+//! digests at a checkpoint mark therefore only verifies what was written since the previous checkpoint. Corruption of
+//! older records is detected by the scrub, and when a state is loaded.
 //!
-//! Of the configurations in the header only the newest is included, because the start of the list depends on the start
-//! of a replica's own log.
+//! Only the newest Raft configuration in the header is included, because the start of that list depends on how far each
+//! replica has truncated its own Raft log.
 
 use twox_hash::XxHash3_128;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
@@ -23,13 +24,14 @@ use crate::{
     state::record::{StateHeader, codec::encode_header_for_digest},
 };
 
-/// Distinguishes the header's hash from those of records.
+/// Hash seed for the state header, which keeps the header's hash distinct from record hashes.
 const HEADER_SEED: u64 = 0x6b76_6865_6164_6572;
 
-/// A value of this length is hashed in place. For a shorter one, a copy costs less than the state of a streaming hash.
+/// Values of at least this many bytes are hashed in place with a streaming hasher. For smaller values, copying them
+/// into a buffer is cheaper than setting up the hasher.
 const LARGE_VALUE_BYTES: usize = 4 * 1024;
 
-/// The sum over records, without the header.
+/// The running sum of the hashes of a shard's records. Adding the hash of the state header yields the state digest.
 #[derive(Clone, Debug, Default)]
 pub struct RecordSum {
     sum: u128,
@@ -37,45 +39,47 @@ pub struct RecordSum {
 }
 
 impl RecordSum {
-    /// The sum of the records, computed from a digest and its header.
+    /// Recovers the sum of the record hashes from a checkpoint footer, by subtracting the header's hash from the
+    /// digest.
     #[must_use]
     pub fn of_footer(digest: Digest, header: &StateHeader) -> Self {
         Self { sum: digest.0.wrapping_sub(header_hash(header)), buffer: Vec::new() }
     }
 
-    /// Removes the records of dropped children from the sum.
+    /// Subtracts the hashes of all records that belong to the given dropped split children.
     pub(crate) fn subtract_dropped(&mut self, children: &[DroppedChild]) {
         self.sum = children.iter().fold(self.sum, |sum, child| sum.wrapping_sub(child.sum));
     }
 
-    /// The sum as a number.
+    /// Returns the sum of the record hashes, modulo 2^128.
     #[must_use]
     pub fn value(&self) -> u128 {
         self.sum
     }
 
-    /// Adds a record to the sum.
+    /// Adds a record's hash to the sum.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         self.sum = self.sum.wrapping_add(self.record_hash(key, value));
     }
 
-    /// Removes a record from the sum.
+    /// Subtracts a record's hash from the sum.
     pub fn subtract(&mut self, key: &[u8], value: &[u8]) {
         self.sum = self.sum.wrapping_sub(self.record_hash(key, value));
     }
 
-    /// Replaces one [hash of a record](Self::record_hash) by another. An absent record has the hash 0.
+    /// Replaces the [record hash](Self::record_hash) `old` with `new` in the sum. Pass 0 for a record that does not
+    /// exist.
     pub(crate) fn replace(&mut self, old: u128, new: u128) {
         self.sum = self.sum.wrapping_sub(old).wrapping_add(new);
     }
 
-    /// The digest of these records with this header.
+    /// Returns the digest of the state that consists of the summed records and `header`.
     #[must_use]
     pub fn digest(&self, header: &StateHeader) -> Digest {
         Digest(self.sum.wrapping_add(header_hash(header)))
     }
 
-    /// The hash that a record adds to the sum.
+    /// Computes the hash that a record contributes to the sum.
     pub(crate) fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);

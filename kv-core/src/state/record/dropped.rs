@@ -1,46 +1,51 @@
-//! Dropped records: those of a split child, which one entry takes out of the parent's state.
+//! Dropped records: the records of a split child, which a single log entry removes from the parent shard's state.
 //!
-//! Records are ordered by key, so the child's half is no range that could be cut out of a file. `Drop` deletes nothing.
-//! It lists the child in the header, and from then on its records are no part of the state, whether or not a file or a
-//! memtable still has them. Each replica's next base merge leaves them out.
+//! Records are sorted by key rather than by ring position, so the child's half is not a contiguous range that could be
+//! cut out of a file. The `Drop` command therefore deletes nothing. It lists the child in the state header, and from
+//! then on the child's records are not part of the state, even if a file or memtable still contains them. Each replica
+//! discards them in its next major compaction.
 //!
-//! | who | does what with a dropped record |
+//! | reader | handling of a dropped record |
 //! |---|---|
-//! | a request | never reaches it, since it is outside the arc |
-//! | whoever sums all records: a load, a proof, a receiver, a merge | skips it |
-//! | the first checkpoint that lists the child | counts it like any other, then takes the listed sum and size out |
+//! | a request | never reaches it, because it is outside the shard's arc |
+//! | anything that sums all records: loading, verification, receiving a snapshot, compaction | skips it |
+//! | the first checkpoint that lists the child | counts it like any other record, then subtracts the child's listed sum and size |
 //!
-//! That checkpoint may still have writes from before the cut. It finds the records that they replace, because a merge
-//! skips only what the header of its own newest file lists.
+//! That checkpoint may still contain writes from before the split. It can still find the records that those writes
+//! replace, because a compaction only skips the children listed in the header of its own newest input file.
 //!
-//! Invariant: no command changes a dropped record. The next digest would depend on whether the replica has merged yet.
-//! So `Discard` passes them over, no recovery gives their arc back, and no later child has the same id.
+//! Invariant: no command modifies a dropped record. Otherwise the next digest would depend on whether the replica had
+//! compacted yet. For this reason `Discard` skips dropped records, a recovery never gives their arc back to the parent,
+//! and no later child has the same id.
 //!
-//! Invariant: the list never shrinks, since no replica knows when all others have merged.
+//! Invariant: the list of dropped children never shrinks, since no replica knows when all the others have compacted.
 
 pub use super::header::DROPPED_MAX;
 use super::{header::StateHeader, keys::SPACE_CHILD_SESSIONS, split_child::position_of};
 use crate::model::{level::Level, shard_map::DroppedChild, types::Position};
 
 impl StateHeader {
-    /// Whether a record is of a dropped child, and so no part of the state.
+    /// Returns whether the record with this key belongs to a dropped split child, and is therefore no longer part of
+    /// the state.
     #[inline]
     #[must_use]
     pub fn is_dropped(&self, key: &[u8]) -> bool {
         is_of_any(&self.dropped, key)
     }
 
-    /// The children that were dropped since an earlier state of the shard.
+    /// Returns the split children that were dropped since `earlier`, an older header of the same shard.
     pub(crate) fn dropped_since(&self, earlier: &Self) -> &[DroppedChild] {
         self.dropped.get(earlier.dropped.len()..).unwrap_or_default()
     }
 
-    /// Whether the header can list a further dropped child.
+    /// Returns whether another split child can be dropped: the feature level must support it, and the list of dropped
+    /// children must not be full.
     pub(crate) fn may_drop(&self) -> bool {
         self.level >= Level::DROPPED_CHILDREN && self.dropped.len() < DROPPED_MAX
     }
 
-    /// Settles a child and drops its records. Does nothing if it is settled already.
+    /// Completes a split by moving the child from the pending splits to the dropped children, which removes its records
+    /// from the state. Does nothing if the split is no longer pending, or if no more children can be dropped.
     pub(crate) fn drop_child(&mut self, child: &DroppedChild) {
         let at = self.offshoots.iter().position(|kept| (kept.shard(), kept.arc()) == (child.shard, child.arc));
         if let Some(at) = at.filter(|_| self.may_drop()) {
@@ -50,13 +55,14 @@ impl StateHeader {
         }
     }
 
-    /// The last position to which a recovery may extend the arc.
+    /// Returns the last ring position to which a recovery may extend the shard's arc without overlapping a dropped
+    /// child.
     pub(crate) fn last_not_dropped(&self) -> Position {
         Position(self.dropped.iter().map(|child| child.arc.first.0.saturating_sub(1)).min().unwrap_or(u64::MAX))
     }
 }
 
-/// Whether a record of the parent belongs to one of these children.
+/// Returns whether the parent shard's record with this key belongs to any of the given split children.
 #[inline]
 pub(crate) fn is_of_any(children: &[DroppedChild], key: &[u8]) -> bool {
     if children.is_empty() {

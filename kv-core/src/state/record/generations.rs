@@ -1,13 +1,15 @@
-//! Generations, which tell apart the futures that start from copies of one disk.
+//! Generations distinguish the diverging histories that can start from copies of the same disks.
 //!
-//! No node can tell a start from copies of all data directories from a restart. The cluster then gives out revisions
-//! again, while clients that know the lost ones live on. So each replica that leads for the first time since it was
-//! opened proposes random bits before anything else. They name a generation, and the numbers of sessions go on from
-//! them.
+//! A node cannot distinguish a normal restart from a start from copies of all data directories. In the latter case the
+//! cluster reuses revisions, while clients that saw the lost revisions are still running. To detect this, a replica
+//! that becomes leader for the first time since it was opened proposes a random number before anything else. That
+//! number identifies a new generation, and new session ids continue from it.
 //!
-//! Invariant: two states that know the same generation have the same changes up to the earlier of its two ends.
+//! Invariant: two states that contain the same generation have the same changes up to the point where that generation
+//! first ends in either of them.
 //!
-//! *Caveat*: copies of running nodes may hold entries that a later leader of the same generation had overwritten.
+//! *Caveat*: copies taken from running nodes may contain log entries that a later leader in the same generation
+//! overwrote.
 
 use super::header::{SESSION_BITS, StateHeader};
 use crate::model::{
@@ -15,60 +17,65 @@ use crate::model::{
     types::{Generation, Revision, SessionId},
 };
 
-/// Most generations that a state remembers. Only those in which a key changed count. A watch whose place names a
-/// forgotten one has lost its history.
+/// Maximum number of generations that a shard's state retains. Only generations in which a key changed count. A watch
+/// whose position refers to an evicted generation has lost its history.
 pub const GENERATIONS_MAX: usize = 64;
 
-/// The bits of a session's number that count. Those above name the shard.
+/// Mask for the counter bits of a session id. The higher bits identify the shard.
 const COUNTER_MASK: u64 = (1 << SESSION_BITS) - 1;
 
-/// Whether a state has seen the changes that a watch has seen.
+/// Whether a replica's state contains all the changes that a watch has already delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// It has.
+    /// The state contains all changes up to the watch's position.
     Yes,
-    /// Not so far: the replica lags, or the changes were lost.
+    /// The state does not contain the watch's position so far. Either the replica is lagging, or those changes were
+    /// lost.
     NotYet,
-    /// The state went on differently.
+    /// The state's history has diverged from the watch's, so it will never contain the watch's position.
     Never,
 }
 
 impl StateHeader {
-    /// The generation that drew a revision; `None` if that was before the oldest one that the state remembers.
+    /// Returns the generation in which `revision` was assigned, or `None` if the revision predates the oldest
+    /// generation that the state retains.
     #[must_use]
     pub fn generation_of(&self, revision: Revision) -> Option<Generation> {
         let drawn_by = self.generations.iter().rev().find(|(_, begins_after)| *begins_after < revision);
         drawn_by.map(|(generation, _)| *generation)
     }
 
-    /// Compares the state with the place of a watch: a revision of this generation, or of an earlier one.
+    /// Checks whether this state contains a watch's position, given as a generation and a revision that was assigned in
+    /// or before that generation.
     #[must_use]
     pub fn fit(&self, generation: Option<Generation>, revision: Revision) -> Fit {
         let mut from_there = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
         let is_known = from_there.next().is_some() || generation.is_none();
         match from_there.next() {
-            // The next generation began after `end`, so later revisions of the watch's generation never happened here.
+            // The next generation started after revision `end`, so any later revisions of the watch's generation are
+            // not part of this history.
             Some((_, end)) if revision > *end => Fit::Never,
             _ if is_known && revision <= self.revision => Fit::Yes,
             _ => Fit::NotYet,
         }
     }
 
-    /// Begins a generation, and raises the state to the level that has them.
+    /// Starts a new generation, and raises the state's feature level to `Level::GENERATIONS` if it is lower.
     pub(crate) fn begin_generation(&mut self, generation: Generation) {
         self.level = self.level.max(Level::GENERATIONS);
-        // No watch can name a generation that drew no revision.
+        // A generation that assigned no revision can be removed, since no watch can refer to it.
         self.generations.pop_if(|(_, begins_after)| *begins_after == self.revision);
         if self.generations.len() == GENERATIONS_MAX {
             self.generations.remove(0);
         }
         self.generations.push((generation, self.revision));
         assert!(self.generations.len() <= GENERATIONS_MAX, "a header with more generations would not decode");
-        // A restored shard must not give out the session numbers that clients of the lost generation still use.
+        // A restored shard must not reuse session ids that clients of the lost generation still hold.
         self.last_session = SessionId(self.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
     }
 
-    /// Draws the number of the next session. From level 3 on the counter wraps, and skips 0 and the numbers in use.
+    /// Allocates the next session id. From feature level 3 on, the counter wraps around, skipping 0 and ids that are
+    /// still in use.
     pub(crate) fn next_session(&mut self, is_in_use: impl Fn(SessionId) -> bool) -> SessionId {
         let last = self.last_session;
         self.last_session = if self.level < Level::GENERATIONS {

@@ -1,4 +1,4 @@
-//! The state header: the part of a shard's state that is in no record.
+//! The state header: the part of a shard's state that is not stored in records.
 
 use crate::{
     model::{
@@ -12,76 +12,79 @@ use crate::{
     topics::Moment,
 };
 
-/// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from
-/// 1.
+/// Number of low bits in a session id that hold the counter. The higher bits hold the id of the shard that issued the
+/// session, except that shards created at bootstrap simply count from 1.
 pub const SESSION_BITS: u32 = 40;
 
-/// The part of a shard's state outside its records, at one index. It is in the footer of a checkpoint.
+/// The part of a shard's state that is not stored in records, as of one log index. It is persisted in the checkpoint
+/// footer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StateHeader {
-    /// The last index applied.
+    /// The index of the last applied log entry.
     pub index: LogIndex,
-    /// Its term.
+    /// The Raft term of the last applied log entry.
     pub term: Term,
-    /// The arc; `None` in the meta shard.
+    /// The range of the hash ring that the shard owns, or `None` for the meta shard.
     pub arc: Option<shard_map::Arc>,
-    /// The arc's epoch.
+    /// The version of the shard's arc, as recorded in the shard map.
     pub epoch: Epoch,
-    /// The last revision assigned.
+    /// The most recently assigned revision.
     pub revision: Revision,
-    /// The last session number assigned.
+    /// The most recently assigned session id.
     pub last_session: SessionId,
-    /// The first index of each term, the newest last; at most [`TERMS_MAX`].
+    /// Recent Raft terms with the first log index of each, oldest first. Holds at most [`TERMS_MAX`] terms.
     pub terms: Vec<(Term, LogIndex)>,
-    /// Configurations by the index from which they are valid, beginning at the log's boundary.
+    /// The Raft configurations since the log's truncation point, each with the log index at which it took effect.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// The state's level.
+    /// The feature level, which determines the formats and commands that this state uses.
     pub level: Level,
-    /// Split children that do not serve by themselves yet. This name and the next are public since release 0.1.1.
+    /// Split children that are not yet serving independently. This field and `strays_since` keep their names because
+    /// they have been public since release 0.1.1.
     pub offshoots: Vec<SplitChild>,
-    /// The index at which the last split was settled, as long as records of the other shard may be left here; else 0.
+    /// The log index at which the last split was settled, if this shard may still hold leftover records of the split
+    /// child. Otherwise 0.
     pub strays_since: LogIndex,
-    /// The shard's time.
+    /// The shard's replicated clock, against which keys expire.
     pub time: LogTime,
-    /// The recent generations, the newest last, each with the last revision before it.
+    /// The recent generations, oldest first, each with the last revision assigned before it started.
     pub generations: Vec<(Generation, Revision)>,
-    /// Split children whose records are [dropped](super::dropped), the newest last.
+    /// Split children whose records were [dropped](super::dropped) from this shard's state, oldest first.
     pub dropped: Vec<DroppedChild>,
-    /// The last backup and the last restore.
+    /// The time of the last backup and the status of the last restore.
     pub notes: BackupNotes,
 }
 
 impl StateHeader {
-    /// Whether a position is in the shard's arc.
+    /// Returns whether the shard owns the given position on the hash ring.
     #[inline]
     pub(crate) fn has_position(&self, position: Position) -> bool {
         self.arc.is_some_and(|arc| arc.contains(position))
     }
 
-    /// Whether a key is in the shard's arc.
+    /// Returns whether the key hashes to a ring position that the shard owns.
     #[inline]
     pub(crate) fn owns(&self, key: &Key) -> bool {
         self.has_position(ring::position(key.as_bytes()))
     }
 
-    /// Whether a restore keeps the writes of clients out.
+    /// Returns whether the shard rejects client writes because a restore is in progress.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
         self.notes.restore.is_running()
     }
 
-    /// Whether no key may expire. A restore writes in any order and may repeat writes, so a timer of a topic would fire
-    /// before its partition is whole, or twice.
+    /// Returns whether key expiry is paused for a restore. A restore writes keys in any order and may repeat writes, so
+    /// a topic's timer could otherwise fire before its partition is complete, or fire twice.
     pub(crate) fn pauses_expiry(&self) -> bool {
         self.level >= Level::RESTORES_WITHOUT_EXPIRY && self.is_closed()
     }
 
-    /// The moment at which a rule of topics runs on this state.
+    /// Returns the shard time, next revision and feature level with which a topic operation runs on this state.
     pub(crate) fn moment(&self) -> Moment {
         Moment { time: self.time, revision: self.revision.next(), level: self.level }
     }
 
-    /// Draws the next revision.
+    /// Allocates and returns the next revision.
     #[inline]
     pub(crate) fn next_revision(&mut self) -> Revision {
         self.revision = self.revision.next();
@@ -89,41 +92,42 @@ impl StateHeader {
     }
 }
 
-/// Most terms whose first index is remembered.
+/// Maximum number of Raft terms whose first log index is kept in the state header.
 pub const TERMS_MAX: usize = 4096;
 
-/// Most dropped children of a shard. Each halves the arc for good, so the ring has room for no more. The records of a
-/// further one would go by `Discard`.
+/// Maximum number of dropped split children per shard. Each split permanently halves the shard's arc, so the 64-bit
+/// ring allows no more than this. The records of any additional child would be deleted with `Discard` commands instead.
 pub const DROPPED_MAX: usize = 64;
 
-/// The footer of a checkpoint.
+/// The footer of a checkpoint file, which holds the state header and the state digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Footer {
-    /// The part of the state outside its records.
+    /// The part of the shard's state that is not stored in records.
     pub header: StateHeader,
-    /// The digest of records and header.
+    /// The digest of the entire state, covering both the records and the header.
     pub digest: Digest,
 }
 
-/// A split child that does not serve by itself yet.
+/// A new shard created by a split that is not yet serving independently, as recorded in its parent's state header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitChild {
-    /// The split.
+    /// The split command that created the child shard.
     pub split: Split,
-    /// The last position of the new shard's arc.
+    /// The last ring position of the child shard's arc.
     pub last: Position,
-    /// The index of the split in the parent's log, from which the new shard's log goes on.
+    /// The index of the split entry in the parent's Raft log. The child's Raft log continues from this index.
     pub index: LogIndex,
-    /// The term of that index.
+    /// The Raft term of the split entry in the parent's log.
     pub term: Term,
-    /// The last revision before the split.
+    /// The last revision that the parent assigned before the split.
     pub revision: Revision,
-    /// The level of the new shard's state.
+    /// The feature level of the child shard's initial state.
     pub level: Level,
-    /// The shard's time at the split.
+    /// The parent's shard time at the split.
     pub time: LogTime,
-    /// The generation that drew that revision. Watches take it along to the new shard.
+    /// The generation in which the last revision before the split was assigned. Watches carry it over to the child
+    /// shard.
     pub generation: Option<Generation>,
-    /// The last restore before the split.
+    /// The status of the parent's last restore at the time of the split.
     pub restore: Restore,
 }

@@ -1,47 +1,51 @@
-//! The keys of records. The first byte names the *space* of a record.
+//! Record keys. The first byte of a key identifies the record's key *space*.
 //!
-//! These are all keys that are stored:
+//! This table lists every kind of stored record:
 //!
-//! | first byte | key | value | lifetime |
+//! | first byte | rest of the key | value | lifetime |
 //! |---|---|---|---|
-//! | `d` | a deadline (8 bytes, big-endian), the user's key | nothing | until it is due, or the key has another |
-//! | `k` | the user's key | with a deadline a byte 0 and the deadline (varint); revision (varint), value (the rest) | until deleted |
-//! | `l` | the user's key | the lock of a transaction over shards: see [`locks`](crate::state::transactions::locks) | until it is finished |
+//! | `d` | deadline (8 bytes, big-endian), user key | empty | until the key expires or its deadline changes |
+//! | `k` | user key | if the key expires, a zero byte and the deadline (varint); then the revision (varint) and the user value (the rest) | until deleted |
+//! | `l` | user key | a cross-shard transaction's lock: see [`locks`](crate::state::transactions::locks) | until the lock is released |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
-//! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`meta`](crate::state::meta) | meta shard only, from level 2 on |
-//! | `p` | the positions of a primary shard and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until a `Forget` |
-//! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
-//! | `t` | id of a split child, session id (8 bytes each, big-endian) | the session as it was at the split | until that shard goes on by itself |
+//! | `m` | kind (1 byte), id (8 bytes, big-endian) | see [`meta`](crate::state::meta) | meta shard only, from level 2 on |
+//! | `p` | primary shard's position, lock's position, lock's revision (8 bytes each, big-endian) | empty | until a `Forget` step removes it |
+//! | `s` | session id (8 bytes, big-endian) | the session and its cached outcomes | until evicted |
+//! | `t` | split child's id, session id (8 bytes each, big-endian) | the session as of the split | until the child serves independently |
 
 use smallvec::SmallVec;
 
-/// First byte of the record keys that order users' keys by their deadlines.
+/// First byte of the record keys in the expiry index, which sorts user keys by deadline.
 pub const SPACE_DEADLINES: u8 = b'd';
-/// First byte of the record keys of users' entries.
+/// First byte of the record keys that store user keys and their values.
 pub const SPACE_ENTRIES: u8 = b'k';
-/// First byte of the record keys of locks.
+/// First byte of the record keys that store transaction locks.
 pub const SPACE_LOCKS: u8 = b'l';
-/// First byte of the record keys that list committed locks in their primary shard.
+/// First byte of the record keys in the commit list, where a transaction's primary shard records the committed locks
+/// that other shards hold.
 pub const SPACE_COMMIT_LIST: u8 = b'p';
-/// First byte of the record keys of node descriptions.
+/// First byte of the record keys that store node descriptions.
 pub const SPACE_NODES: u8 = b'm';
-/// First byte of the record keys of sessions.
+/// First byte of the record keys that store sessions.
 pub const SPACE_SESSIONS: u8 = b's';
-/// First byte of the record keys of sessions that are kept for a split child. It is above that of sessions, so
-/// that the new shard has its records in their order.
+/// First byte of the record keys that store sessions copied for a split child. It sorts after `SPACE_SESSIONS`, so the
+/// child's records are still in order when these are renamed to ordinary sessions.
 pub const SPACE_CHILD_SESSIONS: u8 = b't';
 
-/// Whether a state keeps a record in memory, other than as a session.
+/// Returns whether the record with this key is always kept in memory: a lock, a commit list entry or cluster metadata.
+/// Sessions are also kept in memory, but are handled separately.
 #[must_use]
 pub fn is_resident(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_COMMIT_LIST)))
 }
 
-/// The bytes that a record adds to the size of its shard. Only the entries of users count.
+/// Returns the number of bytes that a record adds to its shard's data size. Only user entries count; other records
+/// return 0.
 #[must_use]
 pub fn data_bytes(key: &[u8], value_bytes: usize) -> u64 {
     if key.first() == Some(&SPACE_ENTRIES) { (key.len() + value_bytes) as u64 } else { 0 }
 }
 
-/// The key of a record. Up to 24 bytes, which is a user's key of up to 23, it needs no allocation.
+/// The storage key of a record. Keys of up to 24 bytes (a user key of up to 23 bytes) are stored inline, without a heap
+/// allocation.
 pub type RecordKey = SmallVec<[u8; 24]>;

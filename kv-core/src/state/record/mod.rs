@@ -1,7 +1,7 @@
-//! The stored form of a shard's state: its records, its header, their encoding and their digest.
+//! The stored form of a shard's state: its records and header, their encoding, and the state digest.
 //!
-//! A state is a sorted set of *records* and one [`StateHeader`]. Memtables, checkpoint files and the key index all hold
-//! the same records, so this folder is all that a checkpoint has to know of a state.
+//! A state consists of a sorted set of *records* and one [`StateHeader`]. Memtables, checkpoint files and the key index
+//! all hold the same records, so this module is all that checkpointing needs to know about the state.
 
 pub mod codec;
 pub mod digest;

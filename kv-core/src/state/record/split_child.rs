@@ -1,24 +1,24 @@
-//! A split, as the shard that is split (the *parent*) records it in its state.
+//! How a split is recorded in the state of the shard being split (the *parent*).
 //!
-//! The new shard is the *split child*. No data crosses the network for it: each node makes its replica of the child
-//! from its own replica of the parent. The parent's log takes these commands:
+//! The new shard is the *split child*. A split sends no data over the network: each node builds its replica of the
+//! child from its own replica of the parent. These commands go through the parent's Raft log:
 //!
 //! | command | effect on the parent's state |
 //! |---|---|
-//! | `Split` | Its arc ends before the cut. Its header gets a [`SplitChild`], and its records get a copy of all sessions. |
-//! | `Drop` | A majority of the child's replicas serves. The [`SplitChild`] goes, and its records are [dropped](super::dropped). |
-//! | `Settle` | The same below level 3, but the records stay. |
-//! | `Discard` | Deletes some *leftover records*: those that a `Settle` or a recovery has left. The leader searches for them. |
-//! | `Swept` | The search has ended. |
+//! | `Split` | Shrinks the arc to end before the split point, adds a [`SplitChild`] to the header, and copies all sessions into new records. |
+//! | `Drop` | Proposed once a quorum of the child's replicas is serving. Removes the [`SplitChild`] and [drops](super::dropped) its records. |
+//! | `Settle` | Replaces `Drop` below level 3. Removes the [`SplitChild`] but leaves its records in place. |
+//! | `Discard` | Deletes a batch of *leftover records*, which a `Settle` or a recovery left behind. The leader scans for them. |
+//! | `Swept` | Records that the scan for leftover records has finished. |
 //!
-//! Between `Split` and `Drop` the parent refuses writes beyond the cut, but keeps the records there. So these records
-//! are the same in every checkpoint that names the child. Nodes may copy them at different times and from different
-//! checkpoints, and all come to the state at the split. [`SplitChild::own_key`] picks the records,
-//! [`SplitChild::header`] gives the header, and `checkpoint/tasks/split_copy.rs` writes the files.
+//! Between `Split` and `Drop`, the parent rejects writes to the child's arc but keeps the records in it. Those records
+//! are therefore identical in every checkpoint that lists the child. Nodes may copy them at different times and from
+//! different checkpoints, and still all arrive at the state as of the split. [`SplitChild::own_key`] selects the
+//! records, [`SplitChild::header`] builds the header, and `checkpoint/tasks/split_copy.rs` writes the files.
 //!
-//! Invariant: session numbers of the two shards never meet. A number that the child gives begins with its id. If both
-//! went on counting from the same number, a client that takes a session along to the other shard could be answered with
-//! the outcomes of somebody else's writes.
+//! Invariant: the two shards never issue the same session id, because the child's session ids start with its shard id.
+//! If both continued counting from the same number, a client that carries its session over to the other shard could
+//! receive the outcomes of another client's writes.
 
 use super::{
     codec::{deadline_of_key, parse_commit_list_key, session_key},
@@ -37,7 +37,7 @@ use crate::{
 };
 
 impl SplitChild {
-    /// The shard that a split makes of a state whose arc ends at `last`.
+    /// Creates the child that `split` produces from a parent shard with the given header, whose arc ends at `last`.
     #[must_use]
     pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
         let StateHeader { index, term, revision, level, time, .. } = *header;
@@ -55,32 +55,32 @@ impl SplitChild {
         }
     }
 
-    /// The new shard.
+    /// Returns the child's shard id.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.split.child
     }
 
-    /// Its arc.
+    /// Returns the range of the hash ring that the child shard owns.
     #[must_use]
     pub fn arc(&self) -> Arc {
         Arc { first: self.split.cut, last: self.last }
     }
 
-    /// Its row in the map.
+    /// Returns the child shard's row in the shard map.
     #[must_use]
     pub fn row(&self) -> ShardRow {
         let Split { child, epoch, replicas, .. } = self.split.clone();
         ShardRow { shard: child, arc: Some(self.arc()), epoch, replicas }
     }
 
-    /// The first configuration of its group.
+    /// Returns the initial configuration of the child shard's Raft group.
     #[must_use]
     pub fn configuration(&self) -> Configuration {
         configuration(&self.row())
     }
 
-    /// The header of its first state.
+    /// Returns the header of the child shard's initial state.
     #[must_use]
     pub fn header(&self) -> StateHeader {
         StateHeader {
@@ -90,7 +90,7 @@ impl SplitChild {
             epoch: self.split.epoch,
             revision: self.revision,
             last_session: SessionId(self.shard().0 << SESSION_BITS),
-            // The child's log continues behind the entry of the split, as if it had a snapshot there.
+            // The child's Raft log continues after the split entry, as if it had a snapshot at that index.
             terms: vec![(self.term, self.index)],
             configurations: vec![(self.index, self.configuration())],
             level: self.level,
@@ -101,21 +101,22 @@ impl SplitChild {
         }
     }
 
-    /// The key under which the new shard has a record of the old one; `None` for a record that is none of its own.
+    /// Maps the key of one of the parent's records to the key under which the child shard stores it. Returns `None` if
+    /// the record does not belong to the child.
     #[must_use]
     pub fn own_key(&self, key: &[u8]) -> Option<RecordKey> {
         let Some(rest) = key.strip_prefix(&[SPACE_CHILD_SESSIONS]) else {
             return self.arc().contains(position_of(key)?).then(|| key.into());
         };
-        // A session that was copied for this child becomes an ordinary one. The parent's live sessions have no
-        // position.
+        // A session that was copied for this child becomes an ordinary session. The parent's live sessions have no ring
+        // position, so they were excluded above.
         let session = rest.strip_prefix(&self.shard().0.to_be_bytes()[..])?;
         Some(session_key(SessionId(u64::from_be_bytes(session.try_into().ok()?))))
     }
 }
 
-/// The position whose shard has a record: that of its key, or of the primary shard that lists a lock. `None` for other
-/// records.
+/// Returns the ring position that determines which shard owns a record: the position of its user key or, for a commit
+/// list entry, of the primary shard. Returns `None` for records that have no position.
 pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
@@ -126,28 +127,30 @@ pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
 }
 
 impl StateHeader {
-    /// The name of [`Self::is_leftover`] in release 0.1.1.
+    /// Alias of [`Self::is_leftover`], kept for compatibility with release 0.1.1.
     #[doc(hidden)]
     #[must_use]
     pub fn is_stray(&self, key: &[u8]) -> bool {
         self.is_leftover(key)
     }
 
-    /// Whether a record is of a split child that goes on by itself, and waits for a `Discard`.
+    /// Returns whether the record with this key is left over from a split: it belongs to a child that now serves
+    /// independently, and is waiting to be deleted by a `Discard` command.
     #[must_use]
     pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
         let is_foreign =
             key.first() == Some(&SPACE_CHILD_SESSIONS) || position_of(key).is_some_and(|at| !arc.contains(at));
-        // A node may still have to copy the records of a child that is not settled.
+        // Records of a child that is not settled yet must stay, because a node may still need to copy them.
         is_foreign
             && !self.is_dropped(key)
             && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 
-    /// Gives the positions from the cut on to a split child. The cut lies inside `arc`, which is the shard's.
+    /// Applies a split, transferring the ring positions from `split.cut` onwards to a new child shard. `arc` is this
+    /// shard's current arc, and must contain the split point.
     pub(crate) fn cut(&mut self, split: &Split, arc: Arc) {
-        // The child's header is fixed here, before the arc shrinks, so every node makes the same first state.
+        // Capture the child's header now, before the arc shrinks, so that every node builds the same initial state.
         let child = SplitChild::of(split, arc.last, self);
         let kept = Arc { last: Position(split.cut.0 - 1), ..arc };
         assert!(kept.first <= kept.last && child.split.cut <= child.last, "a split leaves both shards a position");
@@ -156,7 +159,8 @@ impl StateHeader {
         self.epoch = split.epoch;
     }
 
-    /// The child serves by itself, so its records here become leftover records.
+    /// Records that the split child now serves independently, which turns its records in this shard into leftover
+    /// records.
     pub(crate) fn settle(&mut self, child: ShardId) {
         let before = self.offshoots.len();
         self.offshoots.retain(|split_child| split_child.shard() != child);
@@ -165,9 +169,10 @@ impl StateHeader {
         }
     }
 
-    /// A search that began when `strays_since` was `since` has found and discarded all leftover records.
+    /// Records that a scan has found and discarded all leftover records. `since` is the value that `strays_since` had
+    /// when the scan started.
     pub(crate) fn finish_sweep(&mut self, since: LogIndex) {
-        // Another split may have been settled during the search, which then has missed some of its records.
+        // If another split was settled during the scan, the scan may have missed some of that split's records.
         if self.strays_since <= since {
             self.strays_since = LogIndex(0);
         }

@@ -1,10 +1,11 @@
-//! Determines the fate of a write from its token, by the first index of each term.
+//! Determines whether an async write committed, from its token and the first log index of each term.
 //!
-//! Terms never decrease along a log. So the list of first indexes gives the term of every applied index, beginning with
-//! the first in the list.
+//! Terms never decrease along a Raft log, so the list of first indexes gives the term of every applied index from the
+//! start of the list onwards.
 //!
-//! A restored cluster has the shards, terms and indexes of the lost one again. So after a restore the term in a token
-//! carries a *tag* of the cluster and the restore, in bits that no real term reaches.
+//! A restored cluster reuses the shard ids, terms and indexes of the lost cluster. After a restore, the term in a token
+//! therefore carries a *tag* derived from the cluster id and the restore number, in high bits that no real term
+//! reaches.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -13,24 +14,26 @@ use crate::{
     state::record::{StateHeader, TERMS_MAX},
 };
 
-/// A tag stands above so many bits. It has 20 bits itself, so that terms stay exact in JSON.
+/// Number of low bits in a token's term that hold the actual Raft term. The restore tag takes the next 20 bits, so that
+/// a tagged term is still exact as a JSON number.
 const TERM_BITS: u32 = 32;
 const TAGS: u64 = (1 << 20) - 1;
 
-/// The fate of the write that a token identifies.
+/// The status of the async write that a token identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenState {
-    /// The write is applied: a majority has it on disk.
+    /// The write was applied, so a quorum has it on disk.
     Durable,
-    /// The write was overwritten, or will never be applied.
+    /// The write's log entry was overwritten, or will never be applied.
     Lost,
-    /// The replica can't tell yet.
+    /// The replica cannot determine yet whether the write will commit.
     Undecided,
-    /// The write is too old: its index is below the first one in the list.
+    /// The outcome is no longer known, because the token predates the oldest term that the replica retains, or does not
+    /// belong to the shard's last restore.
     Forgotten,
 }
 
-/// Records the term of a newly applied index.
+/// Advances the header to a newly applied log entry, and records the entry's index if it is the first of its term.
 pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term) {
     header.index = index;
     header.term = term;
@@ -43,7 +46,8 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
     }
 }
 
-/// Puts the tag on a token of this state, or takes it off. Without a restore there is none.
+/// Adds this shard's restore tag to a token's term, or removes it if it is already there (XOR). Returns the token
+/// unchanged if the shard was never restored.
 #[inline]
 pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
     let tag = match header.notes.restore.number {
@@ -53,23 +57,24 @@ pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -
     Token { term: Term(token.term.0 ^ (tag << TERM_BITS)), ..token }
 }
 
-/// The fate of a token that a client has brought.
+/// Returns the status of the write identified by a client's token, which may carry a restore tag.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
     let has_tag = token.term.0 >> TERM_BITS != 0;
     let token = flip_tag(header, cluster, token);
 
-    // The tag of this cluster's last restore has cancelled out. Bits that are left show a token from before that
-    // restore, from a later one, or from another cluster.
+    // The tag of this cluster's last restore has now cancelled out. Any remaining high bits mean that the token
+    // predates that restore, or comes from a later restore or another cluster.
     match (token.term.0 >> TERM_BITS, header.notes.restore.number) {
         (0, _) | (_, 0) => durability(header, token),
-        // This replica may not have applied a later restore yet.
+        // The token may come from a later restore that this replica has not applied yet.
         _ if has_tag && token.index > header.index => TokenState::Undecided,
         _ => TokenState::Forgotten,
     }
 }
 
 pub(crate) fn durability(header: &StateHeader, token: Token) -> TokenState {
-    // The index is not applied yet. But once a later term is applied, no entry of the token's term can follow.
+    // The index is not applied yet. However, once an entry from a later term is applied, no entry from the token's term
+    // can follow it.
     if token.index > header.index {
         return if header.term > token.term { TokenState::Lost } else { TokenState::Undecided };
     }
@@ -78,7 +83,7 @@ pub(crate) fn durability(header: &StateHeader, token: Token) -> TokenState {
     match after.checked_sub(1).and_then(|row| header.terms.get(row)) {
         Some((term, _)) if *term == token.term => TokenState::Durable,
         Some(_) => TokenState::Lost,
-        // The term of this index is lower than all terms in the list.
+        // The index precedes the list, so its actual term is lower than every listed term and cannot be the token's.
         None if header.terms.first().is_some_and(|(first, _)| token.term >= *first) => TokenState::Lost,
         None => TokenState::Forgotten,
     }

@@ -1,17 +1,17 @@
-//! Sessions, by which a write that is sent again runs only once.
+//! Client sessions, which ensure that a retried write executes only once.
 //!
-//! A session belongs to one shard and one user, and a command opens it. It remembers the outcome of each write that
-//! its client may still send again, including failed conditions. Sessions are part of the replicated state. Their sizes
-//! are encoded bytes and their ages are positions in the log, so that every replica forgets the same at the same index,
-//! and no clock is involved.
+//! A session belongs to one shard and one user, and is opened by a command in the Raft log. It caches the outcome of
+//! every write that its client may still retry, including writes whose condition failed. Sessions are part of the
+//! replicated state. Their size is measured in encoded bytes and their age in log positions, so every replica evicts
+//! the same data at the same index, and no clock is involved.
 //!
-//! Each shard has at most [`SESSIONS_MAX`] sessions and [`SESSION_BYTES_MAX`] bytes of them. Beyond the bytes, the
-//! previous entries in remembered outcomes are dropped first, beginning with the least recently used session. If that
-//! is not enough, and beyond the number of sessions in any case, whole sessions are dropped, the least recently used
-//! first. A client of a dropped session is told `SessionExpired`, so a write never runs a second time unnoticed.
+//! A shard holds at most [`SESSIONS_MAX`] sessions, with a total size of at most [`SESSION_BYTES_MAX`] bytes. When the
+//! size limit is exceeded, the previous entries (old values) in cached outcomes are dropped first, starting with the
+//! least recently used session. If that is not enough, or if there are too many sessions, whole sessions are evicted in
+//! LRU order. The client of an evicted session receives `SessionExpired`, so a write is never silently executed twice.
 //!
-//! Many shards together can still fill a node. Then their leaders have the least recently used sessions dropped, by a
-//! command.
+//! The sessions of many shards together can still exhaust a node's memory. In that case, the shards' leaders propose a
+//! command that evicts the least recently used sessions.
 
 mod outcomes;
 #[cfg(feature = "files")]
@@ -37,29 +37,32 @@ use crate::{
     state::record::{RecordKey, codec::session_key},
 };
 
-/// Most open writes of a session. A further one is refused as `SessionFull`.
+/// Maximum number of open writes per session, that is, applied writes whose outcome the client has not acknowledged
+/// yet. Additional writes are rejected with `SessionFull`.
 pub const SESSION_OPEN_MAX: usize = 1_024;
-/// Most sessions of a shard. Beyond it the least recently used ones are dropped.
+/// Maximum number of sessions per shard. Above this limit, the least recently used sessions are evicted.
 pub const SESSIONS_MAX: usize = 65_536;
-/// Most encoded bytes of all sessions of a shard. Beyond it previous entries are dropped, then sessions.
+/// Maximum total encoded size of a shard's sessions, in bytes. Above this limit, cached previous values are dropped
+/// first, and then whole sessions.
 pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Most encoded bytes of one outcome. A larger one is remembered without its previous entry.
+/// Maximum encoded size of one cached write outcome, in bytes. A larger outcome is cached without the key's previous
+/// value.
 pub const OUTCOME_BYTES_MAX: usize = 4 * 1024;
-/// Bytes of memory that a session takes beside its encoded ones, about. It decides what a trim drops, so it is part of
-/// the data format.
+/// Approximate memory overhead of a session on top of its encoded size, in bytes. It determines which sessions a
+/// `TrimSessions` command evicts, so it is part of the data format.
 pub const SESSION_OVERHEAD_BYTES: usize = 256;
 
-/// The bounds of a shard's sessions. They decide what is forgotten, so they must be the same for all replicas of a
-/// shard. Therefore no setting of a single node may change them.
+/// Limits on a shard's sessions. They determine what is evicted, so they must be identical on all replicas of a shard
+/// and cannot be a per-node setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionBounds {
-    /// Most sessions.
+    /// Maximum number of sessions in the shard.
     pub sessions_max: usize,
-    /// Most encoded bytes of all sessions.
+    /// Maximum total encoded size of the shard's sessions, in bytes.
     pub bytes_max: usize,
-    /// Most open writes of a session.
+    /// Maximum number of open (applied but unacknowledged) writes per session.
     pub open_max: usize,
-    /// Most encoded bytes of one outcome; at most [`OUTCOME_BYTES_MAX`].
+    /// Maximum encoded size of one cached write outcome, in bytes. Must not exceed [`OUTCOME_BYTES_MAX`].
     pub outcome_bytes_max: usize,
 }
 
@@ -74,13 +77,13 @@ impl Default for SessionBounds {
     }
 }
 
-/// Most bytes that a command can add to a shard's sessions.
+/// Returns an upper bound on the number of bytes that applying `command` can add to a shard's sessions.
 #[must_use]
 pub fn session_bytes_added_max(command: &Command) -> usize {
     match command {
         Command::OpenSession(user) => empty_bytes(*user),
         Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
-        // It adds nothing, but may drop any session, as if the bound were passed.
+        // A trim adds nothing, but it can evict any session, so treat it as exceeding the size limit.
         Command::TrimSessions(_) => SESSION_BYTES_MAX,
         Command::Transact(transaction) | Command::Restore(_, transaction) => {
             transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX)
@@ -106,17 +109,17 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
     }
 }
 
-/// All sessions of a shard.
+/// The session table of a shard.
 ///
-/// Two maps keep the sessions in the order of their last use. A use does not update them, because uses are far more
-/// frequent than evictions. So their keys may be older than the last use. A search for the least recently used session
-/// first updates the entries at the front.
+/// Two maps order the sessions for LRU eviction. They are updated lazily, because sessions are used far more often than
+/// they are evicted, so a map key may be older than the session's last use. The search for the least recently used
+/// session refreshes stale keys at the front of the map as it goes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<SessionId, SessionSlot>,
-    /// All sessions, in the order of use.
+    /// All sessions in LRU order. A key may be older than the session's actual last use.
     by_use: BTreeMap<LastApplied, SessionId>,
-    /// All sessions with remembered previous entries, and some that no longer have any.
+    /// The sessions that cache previous values, in LRU order. May also contain sessions that no longer cache any.
     with_entries: BTreeMap<LastApplied, SessionId>,
     bytes: usize,
     bounds: SessionBounds,
@@ -124,25 +127,25 @@ pub(crate) struct Sessions {
     removed: BTreeSet<SessionId>,
 }
 
-/// A session, with its keys in the two maps.
+/// A session together with its keys in the two LRU maps of `Sessions`.
 #[derive(Clone, Debug)]
 struct SessionSlot {
     session: Session,
-    /// Its key in `Sessions::by_use`.
+    /// The session's current key in `Sessions::by_use`.
     by_use: LastApplied,
-    /// Its key in `Sessions::with_entries`, if it is there.
+    /// The session's current key in `Sessions::with_entries`, or `None` if it is not in that map.
     with_entries: Option<LastApplied>,
-    /// Whether it is in `Sessions::changed`.
+    /// Whether the session is listed in `Sessions::changed`, to be written by the next checkpoint.
     is_changed: bool,
 }
 
 impl Sessions {
-    /// All sessions, ascending by number.
+    /// Iterates over all sessions in ascending id order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, slot)| (*id, &slot.session))
     }
 
-    /// Adds a session from a checkpoint.
+    /// Decodes a session record loaded from a checkpoint and adds it to the table.
     pub(crate) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
         let session = decode_session(encoded)?;
         if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
@@ -176,7 +179,7 @@ impl Sessions {
         self.bytes + SESSION_OVERHEAD_BYTES * self.sessions.len()
     }
 
-    /// Drops the least recently used sessions until all take at most so much memory.
+    /// Evicts the least recently used sessions until the table uses at most `memory_max` bytes.
     pub(crate) fn trim(&mut self, memory_max: usize) {
         while self.memory() > memory_max {
             self.evict();
@@ -190,19 +193,20 @@ impl Sessions {
         self.enforce_bounds();
     }
 
-    /// The answer to a write in a session that must not be run; `None` if it must be run.
+    /// Checks a write against its session before it executes. Returns the response if the write must not execute, for
+    /// example because it is a retry or the session has expired, or `None` if it should execute.
     pub(crate) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
-        // Another user's session is answered like an unknown one, so that nobody gets the outcomes of another's writes.
+        // Treat another user's session as unknown, so that nobody can read the outcomes of another user's writes.
         let Some(slot) = self.sessions.get_mut(&stamp.session).filter(|slot| slot.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
         };
 
-        // A rising floor drops outcomes, so the session's bytes are taken out of the total here and added again below.
+        // Raising the floor drops outcomes, so subtract the session's size from the total here and add it back below.
         let session = &mut slot.session;
         self.bytes -= session.bytes;
         session.last_applied = at;
-        // The outcome is looked up before the floor rises, which may drop it.
+        // Look up the outcome before raising the floor, which may drop it.
         let remembered = session.outcomes.get(stamp.sequence).cloned();
         session.raise_floor(stamp.floor);
 
@@ -222,14 +226,14 @@ impl Sessions {
 
         self.bytes += session.bytes;
 
-        // Even a repeated or refused write has changed the time of the last use, which is part of the session's record.
+        // Even a retried or rejected write updates the last-use time, which is part of the session's record.
         if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.insert(stamp.session);
         }
         answer
     }
 
-    /// Remembers the outcome of a write that was run.
+    /// Caches the outcome of an executed write in its session, so that a retry gets the same response.
     pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
         self.bytes -= slot.session.bytes;
@@ -237,8 +241,8 @@ impl Sessions {
         slot.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
         self.bytes += slot.session.bytes;
 
-        // The session must be in `with_entries` before the bounds are enforced, or a whole session might be dropped
-        // while previous entries could still go.
+        // Add the session to `with_entries` before enforcing the limits. Otherwise a whole session might be evicted
+        // while there are still previous entries to drop.
         if slot.session.entries > 0 && slot.with_entries.is_none() {
             slot.with_entries = Some(slot.session.last_applied);
             self.with_entries.insert(slot.session.last_applied, stamp.session);
@@ -247,12 +251,14 @@ impl Sessions {
         self.enforce_bounds();
     }
 
-    /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A
-    /// session with twice its bound of outcomes is dropped, which decides the transaction too.
+    /// Caches the outcome of a cross-shard transaction even if the session is full, because the transaction's locks
+    /// cannot be released until it is decided. A session that has reached twice its limit of open writes is evicted
+    /// instead, which also decides the transaction.
     pub(crate) fn force_remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
         let slot = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
 
-        // A `Resolve` has not passed `answer`, so the floor rises here. That may make room before the bound is checked.
+        // A `Resolve` step does not go through `answer`, so raise the floor here. That may free slots before the limit
+        // is checked.
         self.bytes -= slot.session.bytes;
         slot.session.raise_floor(stamp.floor);
         self.bytes += slot.session.bytes;
@@ -264,7 +270,8 @@ impl Sessions {
         self.remember(stamp, outcome);
     }
 
-    /// The records of all sessions that changed since the last call: encoded, or `None` for dropped ones.
+    /// Returns the records of all sessions that changed since the last call, with `None` as the tombstone of an evicted
+    /// session.
     pub(crate) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Bytes>)> {
         debug_assert_eq!(
             self.bytes,
@@ -277,8 +284,7 @@ impl Sessions {
             "a checkpoint gets every session that changed"
         );
 
-        // The tombstones come first. The number of a dropped session may have been given again, and the later record
-        // wins.
+        // Tombstones come first, because an evicted session's id may have been reused, and the later record wins.
         let mut records: Vec<_> =
             std::mem::take(&mut self.removed).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {
@@ -302,7 +308,8 @@ impl Sessions {
         }
     }
 
-    /// Drops the previous entries of one session, or a whole session if none has any.
+    /// Frees space by dropping the cached previous values of one session, or by evicting a whole session if none has
+    /// any.
     fn reclaim_bytes(&mut self) {
         let Some(id) = self.least_recently_used_with_entries() else { return self.evict() };
         point!(SessionShrunk);
@@ -320,8 +327,10 @@ impl Sessions {
         self.remove(id);
     }
 
-    /// The least recently used session. A key in `by_use` is the time of the last use or an earlier one. So the first
-    /// entry whose key is up to date comes before all others, whatever their true times are.
+    /// Returns the least recently used session.
+    ///
+    /// A key in `by_use` is never later than the session's last use. The first entry whose key is up to date is
+    /// therefore the oldest, whatever the actual times of the others are.
     fn least_recently_used(&mut self) -> SessionId {
         loop {
             let (at, id) = self.by_use.pop_first().expect("there is a session if the bound is exceeded");
@@ -334,7 +343,7 @@ impl Sessions {
         }
     }
 
-    /// The least recently used session that has remembered previous entries.
+    /// Returns the least recently used session that caches previous values, if there is one.
     fn least_recently_used_with_entries(&mut self) -> Option<SessionId> {
         loop {
             let (at, id) = self.with_entries.pop_first()?;
@@ -360,7 +369,7 @@ impl Sessions {
         debug_assert!(!self.sessions.is_empty() || self.bytes == 0, "the last session takes the last bytes along");
     }
 
-    /// Notes that the next checkpoint must write a session.
+    /// Marks a session as dirty, so that the next checkpoint writes it.
     fn mark_changed(&mut self, id: SessionId) {
         let slot = self.sessions.get_mut(&id).expect("only a known session changes");
         if !std::mem::replace(&mut slot.is_changed, true) {

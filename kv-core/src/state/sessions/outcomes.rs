@@ -1,7 +1,7 @@
-//! The outcomes that sessions remember, and their encoding.
+//! The write outcomes that sessions cache, and their encoding.
 //!
-//! All numbers have fixed widths. So the size of a session, which decides about evictions and must be the same on all
-//! replicas, can be computed without encoding it.
+//! All numbers are encoded with a fixed width. This allows a session's size, which drives eviction and must be the same
+//! on all replicas, to be computed without encoding the session.
 
 use bytes::Bytes;
 
@@ -13,9 +13,10 @@ use crate::model::{
     types::{Entry, Revision, Value},
 };
 
-/// An outcome without an entry: sequence, tag, revision.
+/// Encoded size of a cached outcome that holds no entry, in bytes: the sequence number, a tag and the revision.
 pub(crate) const OUTCOME_BYTES: usize = 8 + 1 + 8;
-/// Additional bytes of a remembered entry, without its value: its revision and the length of the value.
+/// Encoded size of an entry in a cached outcome, excluding the value itself, in bytes: the revision and the value's
+/// length.
 pub(crate) const OUTCOME_ENTRY_BYTES: usize = 8 + 4;
 
 const TAG_NOT_ASKED: u8 = 1;
@@ -32,39 +33,39 @@ const TAG_COMMITTED: u8 = 11;
 const TAG_COMMITTED_WITH_READS: u8 = 12;
 const TAG_ABORTED: u8 = 13;
 const TAG_REFUSED: u8 = 14;
-/// Added to the tag of a commit that ends with the result of a command on a topic.
+/// Flag set in the tag of a committed transaction's outcome if the encoding ends with the result of a topic command.
 const FLAG_TOPIC: u8 = 128;
 
-/// The remembered outcome of a write.
+/// The outcome of a write, as cached in its session to answer retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CachedOutcome {
-    /// The write was done.
+    /// The write succeeded.
     Written {
-        /// The revision of the write; 0 if it changed nothing.
+        /// The revision assigned to the write, or 0 if it changed nothing.
         revision: Revision,
-        /// The state of the key before the write.
+        /// The key's state before the write.
         previous: Previous,
     },
-    /// The condition of the write did not hold.
+    /// The write was not executed because its condition failed.
     ///
-    /// Invariant: the entry that the write met is not remembered, and is in no digest, so that replicas of different
-    /// builds agree. It is read from the state when the answer is made.
+    /// Invariant: the conflicting entry is neither cached nor covered by the digest, so that replicas running different
+    /// builds agree. It is read from the state when the response is built.
     Conflict {
-        /// The key's revision at that time.
+        /// The key's revision when the condition was checked.
         current: Revision,
     },
-    /// The increment was done.
+    /// The counter increment succeeded.
     Counted {
-        /// The revision of the write.
+        /// The revision assigned to the increment.
         revision: Revision,
-        /// The new number.
+        /// The counter's value after the increment.
         number: i64,
     },
-    /// The increment changed nothing.
+    /// The increment failed and left the key unchanged.
     NotCounted(IncrementError),
-    /// The outcome of a transaction. Its reads are dropped like a previous entry.
+    /// The outcome of a transaction. Its read results can be dropped to save space, like a write's previous value.
     Transacted(Box<Transacted>),
-    /// The transaction would have read too much.
+    /// The transaction was rejected because its reads would have exceeded the size limit.
     TooLarge,
 }
 
@@ -185,7 +186,7 @@ pub(super) fn encode_outcome(outcome: &CachedOutcome, out: &mut Vec<u8>) {
     }
 }
 
-/// An absent key has revision 0 and an empty value.
+/// Appends an entry's revision and value to `out`. An absent key is encoded as revision 0 with an empty value.
 fn encode_entry(entry: Option<&Entry>, out: &mut Vec<u8>) {
     let value = entry.map_or(&[][..], |entry| entry.value.as_bytes());
     put_u64(out, entry.map_or(0, |entry| entry.revision.0));
@@ -237,7 +238,7 @@ fn decode_reads(reader: &mut Reader) -> Result<Vec<Option<Entry>>, CodecError> {
 fn decode_entry(reader: &mut Reader) -> Result<Entry, CodecError> {
     let revision = Revision(reader.u64()?);
     let length = reader.u32()? as usize;
-    // A copy, so that a small value does not keep a whole session's bytes alive.
+    // Copy the value, so that a small value does not keep the whole session's buffer alive.
     let value = Bytes::copy_from_slice(&reader.take(length)?);
     Ok(Entry { revision, value: Value::new(value).map_err(|_| CodecError("a value within bounds"))? })
 }

@@ -1,18 +1,18 @@
-//! A map whose keys are the sequences of writes. They mostly arrive in ascending order, and are mostly removed in the
-//! same operation.
+//! A map keyed by write sequence number. Keys mostly arrive in ascending order, and an insert is usually accompanied by
+//! a removal.
 //!
-//! It is a sorted queue. The highest key is added at the end and the lowest is removed from the front, both without a
-//! search. A key in between moves the entries above or below it, whichever are fewer. Unused memory is released,
-//! because there are many sessions, and each may have had many open writes at some time.
+//! The map is a sorted deque. Appending a new highest key and removing the lowest key need no search. Inserting or
+//! removing in the middle shifts the entries on the shorter side. Unused capacity is released, because there are many
+//! sessions and each may have had many open writes at some point.
 
 use std::collections::VecDeque;
 
 use crate::model::types::Sequence;
 
-/// The capacity up to which no memory is released.
+/// A `SequenceMap` with at most this capacity is never shrunk.
 const RETAINED_CAPACITY: usize = 16;
 
-/// An ordered map from sequences to values.
+/// An ordered map keyed by write sequence number, optimized for appending at the end and removing from the front.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SequenceMap<V> {
     rows: VecDeque<(Sequence, V)>,
@@ -45,12 +45,12 @@ impl<V> SequenceMap<V> {
         self.find(sequence).is_ok()
     }
 
-    /// Sets the value of a sequence, and returns the previous one.
+    /// Inserts a value for the sequence number, and returns the value that it replaced, if any.
     pub(crate) fn insert(&mut self, sequence: Sequence, value: V) -> Option<V> {
         match self.find(sequence) {
             Ok(at) => Some(std::mem::replace(&mut self.rows[at].1, value)),
             Err(at) if at == self.rows.len() => {
-                // A short-lived client writes only once, and `VecDeque` would allocate four rows for it.
+                // A short-lived client writes only once, and `VecDeque` would allocate four slots by default.
                 if self.rows.capacity() == 0 {
                     self.rows.reserve_exact(1);
                 }
@@ -72,7 +72,7 @@ impl<V> SequenceMap<V> {
         removed.map(|(_, value)| value)
     }
 
-    /// Removes the lowest sequence if it is below this one, and returns its value.
+    /// Removes the entry with the lowest sequence number if that number is below `floor`, and returns its value.
     pub(crate) fn pop_below(&mut self, floor: Sequence) -> Option<V> {
         self.rows.front().filter(|(first, _)| *first < floor)?;
         let popped = self.rows.pop_front();
@@ -98,9 +98,9 @@ impl<V> SequenceMap<V> {
         }
     }
 
-    /// The position of a sequence, or as an error the position at which it would be inserted.
+    /// Returns `Ok` with the position of the sequence number, or `Err` with the position at which it would be inserted.
     fn find(&self, sequence: Sequence) -> Result<usize, usize> {
-        // Nearly all lookups are at one of the two ends.
+        // Fast path: nearly all lookups are at the front or the back.
         match (self.rows.front(), self.rows.back()) {
             (_, Some((last, _))) if *last < sequence => Err(self.rows.len()),
             (Some((first, _)), _) if *first == sequence => Ok(0),

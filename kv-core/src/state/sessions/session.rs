@@ -1,4 +1,4 @@
-//! One session, and the encoding of its record.
+//! A single client session, and the encoding of its record.
 
 use bytes::Bytes;
 
@@ -11,16 +11,19 @@ use crate::model::{
     types::{LogIndex, Sequence, UserId},
 };
 
-/// The key of a session's record: its space and its id.
+/// Size of a session's record key in bytes: the key space byte and the session id.
 const KEY_BYTES: usize = 1 + 8;
 
-/// A session without outcomes: its key, then index, position, floor and the count of outcomes.
+/// Encoded size of a session with no outcomes and no owner, in bytes: the record key, the log index and command
+/// position of the last use, the floor, and the outcome count.
 const SESSION_BYTES: usize = KEY_BYTES + 8 + 4 + 8 + 4;
 
-/// The time of a session's last use: the index of the entry, and the position of the command in it.
+/// The logical time of a session's last use: the index of the log entry, and the position of the command within that
+/// entry.
 pub type LastApplied = (LogIndex, u32);
 
-/// One session: the outcomes of its writes from the floor on.
+/// A client session, which caches the outcomes of the client's unacknowledged writes so that retries are not executed
+/// twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     pub(super) owner: UserId,
@@ -43,48 +46,50 @@ impl Session {
         Self { owner, last_applied, floor, outcomes, bytes, entries }
     }
 
-    /// The user who opened it.
+    /// Returns the user who opened the session.
     #[must_use]
     pub fn owner(&self) -> UserId {
         self.owner
     }
 
-    /// The time of its last use.
+    /// Returns the log position at which the session was last used.
     #[must_use]
     pub fn last_applied(&self) -> LastApplied {
         self.last_applied
     }
 
-    /// The floor. Outcomes below it are forgotten, and writes below it are refused as finished.
+    /// Returns the session's floor: the lowest sequence number that the client may still retry. Outcomes below it are
+    /// discarded, and writes below it are rejected as already finished.
     #[must_use]
     pub fn floor(&self) -> Sequence {
         self.floor
     }
 
-    /// Number of open writes: those that are applied and not below the floor.
+    /// Returns the number of open writes: those that were applied and that the client has not acknowledged yet by
+    /// raising the floor.
     #[must_use]
     pub fn open(&self) -> usize {
         self.outcomes.len()
     }
 
-    /// Whether a write's outcome is remembered.
+    /// Returns whether the session has a cached outcome for the write with this sequence number.
     #[must_use]
     pub fn has_applied(&self, sequence: Sequence) -> bool {
         self.outcomes.contains(sequence)
     }
 
-    /// The remembered outcome of a write.
+    /// Returns the cached outcome of the write with this sequence number, if any.
     #[must_use]
     pub fn outcome(&self, sequence: Sequence) -> Option<&CachedOutcome> {
         self.outcomes.get(sequence)
     }
 
-    /// The remembered outcomes of applied writes from the floor on, ascending by sequence.
+    /// Iterates over the cached write outcomes in ascending sequence order, starting at the session's floor.
     pub fn outcomes(&self) -> impl Iterator<Item = (Sequence, &CachedOutcome)> {
         self.outcomes.iter()
     }
 
-    /// The encoded size of its record, including the key.
+    /// Returns the encoded size of the session's record in bytes, including the record key.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -126,7 +131,7 @@ impl Session {
     }
 }
 
-/// Encoded bytes of a session without outcomes.
+/// Returns the encoded size in bytes of a session that has no cached outcomes.
 pub(super) fn empty_bytes(owner: UserId) -> usize {
     SESSION_BYTES + if owner == UserId::NOBODY { 0 } else { size_of::<u64>() }
 }

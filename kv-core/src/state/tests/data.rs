@@ -1,4 +1,5 @@
-//! Tests of pages, deadlines and transactions at the bounds that simulated runs don't reach, and of their stored bytes.
+//! Tests of scan pages, key expiry and transactions at limits that the simulator doesn't reach, and of their on-disk
+//! encoding.
 
 use super::*;
 use crate::{
@@ -32,7 +33,8 @@ fn timed(number: usize, millis: u64) -> Command {
     change(name(number), Action::PutWithTtl(Value::new("v").unwrap(), Ttl::from_millis(millis).unwrap()))
 }
 
-/// The keys of a whole scan, and the number of pages without an entry that the shard gave for it.
+/// Runs a scan to completion. Returns the keys found and the number of empty intermediate pages that the shard
+/// returned.
 fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usize) {
     assert!(replica.state.order(&mut (1 << 30)));
     let mut merge = ScanMerger::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
@@ -85,7 +87,7 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
     replica.apply(Term(1), &deletes.chain([timed(14_000, 1_000), put("300")(15_999)]).collect::<Vec<_>>());
     assert!(replica.state.order(&mut (1 << 30)));
 
-    // All keys have one position, so the other arcs must count none.
+    // All keys hash to the same ring position, so the other arcs must count zero keys.
     let map = crate::membership::bootstrap::tests::record(3, 3, 3).layout();
     let mut count = Count::new(&KeyRange::default(), Grouping::default(), &map);
     while let Some(request) = count.next_request() {

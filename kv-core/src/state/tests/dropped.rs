@@ -1,4 +1,5 @@
-//! Tests of `Drop` beside commands that an honest cluster seldom or never gives, and of its stored bytes.
+//! Tests of `Drop` in combination with commands that a correct cluster rarely or never issues, and of its on-disk
+//! encoding.
 
 use super::*;
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
     },
 };
 
-/// A child that takes all keys.
+/// A dropped split child whose arc covers every key used in these tests.
 const CHILD: DroppedChild = DroppedChild {
     shard: ShardId(2),
     arc: Arc { first: Position(9), ..WHOLE },
@@ -33,7 +34,7 @@ fn split_and_drop(child: DroppedChild) -> [Command; 2] {
     [Command::Split(Box::new(split)), Command::Drop(Box::new(child))]
 }
 
-/// A shard in which key 0 has a value and key 1 a lock, both in its tree.
+/// Creates a parent shard in which key 0 has a value and key 1 is locked, both flushed to the key index.
 fn parent() -> Replica {
     let mut replica = Replica::new(Some(WHOLE));
     let owner = TransactionId {

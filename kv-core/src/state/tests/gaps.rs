@@ -1,4 +1,4 @@
-//! Scans skip the ranges in which they have found only tombstones, and must still find every key.
+//! Tests that scans still find every key when they skip gaps: ranges in which earlier scans found only tombstones.
 
 use std::ops::Range;
 
@@ -14,10 +14,11 @@ use crate::{
     },
 };
 
-/// The keys of the random histories are below this number. They leave room for more long gaps than a replica keeps.
+/// Number of distinct keys in the randomized test. It is large enough to produce more long tombstone gaps than a
+/// replica caches.
 const KEYS: usize = 1_200;
 
-/// Numbers that follow from a seed.
+/// A deterministic pseudorandom number generator.
 struct Random {
     seed: u64,
     drawn: u64,
@@ -29,7 +30,7 @@ impl Random {
         (xxh3_64_with_seed(&self.drawn.to_le_bytes(), self.seed) % end as u64) as usize
     }
 
-    /// Up to so many adjacent keys.
+    /// Returns a random range of at most `count_max` consecutive key numbers.
     fn run(&mut self, count_max: usize) -> Range<usize> {
         let first = self.below(KEYS);
         first..KEYS.min(first + 1 + self.below(count_max))
@@ -44,7 +45,7 @@ fn range_of(keys: Range<usize>) -> KeyRange {
     KeyRange { from: name(keys.start).as_bytes().clone(), to: Some(name(keys.end).as_bytes().clone()) }
 }
 
-/// A replica, and the entries that it should have.
+/// A replica paired with a model of the entries that it should contain.
 struct ModelledReplica {
     replica: Replica,
     entries: BTreeMap<Key, Value>,
@@ -55,7 +56,7 @@ impl ModelledReplica {
         Self { replica: Replica::new(Some(Arc::RING)), entries: BTreeMap::new() }
     }
 
-    /// Gives these keys a value, or deletes them.
+    /// Sets the given keys to `value`, or deletes them if it is `None`, in both the replica and the model.
     fn change(&mut self, keys: Range<usize>, value: Option<&Value>) {
         let mut commands = Vec::new();
         for key in keys.map(name) {
@@ -70,7 +71,8 @@ impl ModelledReplica {
         self.replica.apply(Term(1), &commands);
     }
 
-    /// The pages of a scan until they have so many entries, and the work that they took.
+    /// Reads pages of a scan until they hold at least `limit` entries or the scan ends. Returns the pages and their
+    /// total cost.
     fn pages(&mut self, scan: Scan, totals: Option<Grouping>, limit: usize) -> (Vec<Page>, usize) {
         assert!(self.replica.state.order(&mut (1 << 30)));
         let tree = Tree::new(&self.replica.store, REPLICA);
@@ -101,13 +103,13 @@ impl ModelledReplica {
         (pages, cost)
     }
 
-    /// The entries of a range, in ascending order.
+    /// Returns the model's entries in the range, in ascending key order.
     fn expected(&self, range: &KeyRange) -> Vec<(Key, Value)> {
         let within = self.entries.iter().filter(|(key, _)| range.contains(key.as_bytes()));
         within.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// Compares the first entries of a range with the model. Returns the work that they took.
+    /// Scans the first `limit` entries of a range and asserts that they match the model. Returns the cost of the scan.
     fn check_entries(&mut self, range: KeyRange, reverse: bool, limit: usize) -> usize {
         let mut expected = self.expected(&range);
         if reverse {
@@ -191,7 +193,7 @@ fn the_head_of_a_queue_stays_cheap_while_it_is_emptied_and_filled_again() {
     modelled.change(0..5_000, None);
     let first = modelled.check_entries(KeyRange::default(), false, 1);
 
-    // The gap of an empty queue has no upper end, so each put cuts it.
+    // The tombstone gap of an empty queue has no upper bound, so every put lands in it and cuts it short.
     for head in 5_000..5_100 {
         modelled.change(head..head + 1, Some(&message));
         let with_a_message = modelled.check_entries(KeyRange::default(), false, 1);

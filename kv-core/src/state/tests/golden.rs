@@ -1,4 +1,4 @@
-//! Tests of the bytes on disk. If one of them changes, the data format changes.
+//! Golden tests of the on-disk encoding. Any change to these bytes is a change to the data format.
 
 use super::*;
 use crate::{

@@ -1,7 +1,8 @@
-//! Tests of the state against a simple model, and of two replicas against each other.
+//! Tests that compare the shard state with a simple model, and two replicas with each other.
 //!
-//! A [`Replica`] here is a state with a key index and the log that it has applied. So it can be frozen, inserted into
-//! its tree and loaded again at any time, and must then behave like one for which that never happened.
+//! In these tests, a [`Replica`] is a shard state with a key index and the log that it has applied. At any point, its
+//! memtable can be frozen or flushed to the key index, or the state can be reloaded. It must then behave exactly like a
+//! replica that did none of this.
 
 mod data;
 mod dropped;
@@ -44,7 +45,7 @@ use crate::{
 
 const REPLICA: ReplicaId = ReplicaId(1);
 
-/// A key index that never fails.
+/// An in-memory key index that never fails.
 #[derive(Clone, Default)]
 struct Store(Rc<RefCell<BTreeMap<Bytes, Bytes>>>);
 
@@ -94,7 +95,7 @@ struct Replica {
     bounds: SessionBounds,
 }
 
-/// Bounds with this number of sessions, and of their bytes.
+/// Returns the default session limits with the given maximum session count and total size.
 fn bounds(sessions_max: usize, bytes_max: usize) -> SessionBounds {
     SessionBounds { sessions_max, bytes_max, ..SessionBounds::default() }
 }
@@ -158,7 +159,7 @@ impl Replica {
         }
     }
 
-    /// Reloads the replica as after a crash: the state of the last checkpoint, then the log above it.
+    /// Simulates a crash and restart: loads the state from the last checkpoint, then replays the rest of the log.
     fn reload(&mut self) {
         let records = self.store.0.borrow().clone();
         let sessions = records.iter().filter_map(|(key, value)| Some((session_of_key(key)?, value.clone()))).collect();
@@ -229,7 +230,7 @@ fn stamp(session: u64, sequence: u64, floor: u64) -> Option<SessionStamp> {
 const WHOLE: Arc = Arc { first: Position(0), last: Position(u64::MAX) };
 const HALF: Arc = Arc { first: Position(0), last: Position(u64::MAX / 2) };
 
-/// A step of a test.
+/// One step of a randomly generated test history.
 #[derive(Clone, Debug)]
 enum Step {
     Entry(u64, Vec<Command>),
@@ -238,7 +239,7 @@ enum Step {
     Reload,
 }
 
-/// A random write. There are few keys, sessions and sequences, so that all combinations occur.
+/// Generates a random write. It uses only a few keys, sessions and sequence numbers, so that all combinations occur.
 fn write() -> impl Strategy<Value = Command> {
     let action = prop_oneof![
         3 => prop::collection::vec(any::<u8>(), 0..8).prop_map(|bytes| Action::Put(value(&bytes))),

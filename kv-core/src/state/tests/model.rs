@@ -1,10 +1,10 @@
-//! Tests that the state behaves like a plain map with remembered answers, whatever is frozen, inserted and loaded in
-//! between.
+//! Tests that the shard state behaves like a plain map with cached responses, regardless of when its memtable is frozen
+//! or flushed, or the state is reloaded.
 
 use super::*;
 use crate::model::command::Previous;
 
-/// A model of the state that is as simple as possible.
+/// A minimal reference model of a shard's state.
 #[derive(Default)]
 struct Model {
     entries: BTreeMap<Key, Entry>,

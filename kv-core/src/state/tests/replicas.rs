@@ -1,5 +1,5 @@
-//! Tests that replicas with the same log have the same state, whatever their histories, and of behaviour outside the
-//! model: arcs, nodes and sizes.
+//! Tests that replicas with the same log reach the same state regardless of when they flush or reload, and tests of
+//! behaviour that the model doesn't cover: arcs, node descriptions and sizes.
 
 use super::*;
 use crate::model::{
@@ -11,7 +11,7 @@ proptest! {
     #[test]
     #[ignore = "slow"]
     fn histories_of_freezing_and_loading_do_not_show(steps in steps(), other in prop::collection::vec(0_u8..8, 60)) {
-        // With such small bounds, sessions lose their entries and are dropped all the time.
+        // With limits this small, sessions constantly lose their previous entries or are evicted.
         let bounds = bounds(3, 200);
         let mut one = Replica::with_bounds(Some(HALF), bounds);
         let mut two = Replica::with_bounds(Some(HALF), bounds);

@@ -1,4 +1,5 @@
-//! Tests of the fence that a restore puts into a shard's log. A leader that lags proposes writes behind it.
+//! Tests of the write fence that a restore puts in a shard's log. A lagging leader can still propose writes after the
+//! fence.
 
 use super::*;
 use crate::model::{

@@ -1,4 +1,4 @@
-//! Tests of what a session refuses, and of what is dropped first when sessions exceed their bounds.
+//! Tests of which writes a session rejects, and of the eviction order when sessions exceed their limits.
 
 use super::*;
 use crate::{
@@ -78,7 +78,7 @@ fn a_large_previous_entry_is_returned_but_not_remembered() {
 
 #[test]
 fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
-    // Three sessions of 33 bytes each. An outcome has 17 bytes, or 37 with a previous entry of 8 bytes.
+    // Three sessions of 33 bytes each. An outcome takes 17 bytes, or 37 with an 8-byte previous value.
     let mut replica = Replica::with_bounds(Some(WHOLE), bounds(10, 3 * 33 + 3 * 37));
     let open = [
         Command::OpenSession(UserId::NOBODY),
@@ -97,7 +97,8 @@ fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
     assert_eq!(again.iter().map(remembers).collect::<Vec<_>>(), [false, true, false], "3 went first, then 2");
     assert_eq!(replica.state.sessions_count(), 3);
 
-    // Only the newest has entries left to drop, so the least recently used session is dropped.
+    // Only the most recently used session still has entries to drop. Once they are gone, the least recently used
+    // session is evicted.
     for sequence in 3..9 {
         replica.apply(Term(1), &[Command::Write(Write { session: stamp(1, sequence, 1), ..put(0, b"") })]);
     }

@@ -1,4 +1,4 @@
-//! Tests of transactions over shards at the bounds that simulated runs don't reach, and of their stored bytes.
+//! Tests of cross-shard transactions at limits that the simulator doesn't reach, and of their on-disk encoding.
 
 use super::*;
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// A shard with session 1.
+/// Creates a replica that has one open session, with id 1.
 fn shard() -> Replica {
     let mut replica = Replica::new(Some(Arc::RING));
     replica.apply(Term(1), &[Command::RaiseLevel(Level::MEMBERS), Command::OpenSession(UserId::NOBODY)]);

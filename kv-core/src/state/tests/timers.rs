@@ -1,4 +1,4 @@
-//! Expiry beside very many timers, and beside forged records that are too large for simulated runs.
+//! Tests of key expiry with very many topic timers, and with forged records that are too large for the simulator.
 
 use super::*;
 use crate::model::{
@@ -25,7 +25,8 @@ fn set(replica: &mut Replica, key: Key, value: Vec<u8>, millis: u64) {
     replica.apply(Term(1), &[Command::Write(write)]);
 }
 
-/// Searches and expires once, and returns the keys that the search has found.
+/// Runs one round of expiry: searches for due keys and applies an `Expire` command for them. Returns the keys that the
+/// search found.
 fn expire(replica: &mut Replica, appended_bytes_max: u64) -> Vec<Key> {
     let rows = replica.state.due_keys(&Tree::new(&replica.store, REPLICA), NOW, appended_bytes_max).unwrap().rows;
     replica.apply(Term(1), &[Command::Time(NOW), Command::Expire(rows.clone())]);
@@ -73,7 +74,7 @@ fn an_entry_works_on_few_huge_heads() {
             set(&mut replica, partition(number).message(0), Vec::new(), 1);
         }
 
-        // The last partition has a small head, and never waits for the others.
+        // The last partition has a small head record, so its expiry is never deferred because of the others.
         set(&mut replica, partition(8).head().clone(), Head::default().encode(), 60_000);
         set(&mut replica, partition(8).message(0), Vec::new(), 1);
         assert_eq!([(); 3].map(|()| expire(&mut replica, 0).len()), [9, deferred, 0]);

@@ -1,9 +1,9 @@
-//! The locks of a shard's keys, and its *commit list*: the locks in other shards of transactions that it has committed
-//! as their primary shard.
+//! A shard's key locks and its *commit list*. The commit list holds the locks, in other shards, of the transactions
+//! that this shard committed as their primary.
 //!
-//! Both are records like all others, so digests, checkpoints and splits cover them. A state also has all of them in
-//! memory. That includes the records of a split child, until they are dropped or discarded: a recovery may bring their
-//! arc back.
+//! Both are stored as ordinary records, so digests, checkpoints and splits cover them. The state also keeps all of them
+//! in memory. That includes the records of a split child until they are dropped or discarded, because a recovery may
+//! give the child's arc back to the parent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,45 +34,45 @@ use crate::{
     },
 };
 
-/// Most bytes of a shard's locks. A transaction that needs more is aborted.
+/// Maximum total size of a shard's locks, in bytes. A transaction that would exceed it is aborted.
 pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Bytes that a lock counts for beside its key and its value.
+/// Fixed overhead in bytes that each lock counts towards `LOCK_BYTES_MAX`, in addition to its key and value.
 pub const LOCK_BYTES: usize = 256;
-/// A primary shard aborts transactions while its list has so many locks.
+/// Maximum number of locks on a primary shard's commit list. The shard aborts new transactions while the list is full.
 pub const COMMIT_LIST_LOCKS_MAX: usize = 65_536;
 
-/// The lock of one key, which may be absent.
+/// A cross-shard transaction's lock on a single key. The key does not have to exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyLock {
-    /// The key.
+    /// The locked key.
     pub key: Key,
-    /// The transaction that holds it.
+    /// The transaction that holds the lock.
     pub owner: TransactionId,
-    /// The revision that it has drawn.
+    /// The revision allocated when the lock was taken.
     pub revision: Revision,
-    /// The change that a commit makes.
+    /// The change to apply to the key if the transaction commits.
     pub intent: Intent,
 }
 
-/// The change that a lock holds.
+/// The pending change that a lock applies to its key if the transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// None. Reads pass such a lock.
+    /// Leaves the key unchanged. A lock with this intent does not block reads.
     Keep,
-    /// The key is deleted.
+    /// Deletes the key.
     Delete,
-    /// The key gets this value. A time to live counts from the entry that frees the lock.
+    /// Sets the key to this value. A time to live counts from the log entry that releases the lock.
     Put(Value, Lifetime),
 }
 
 impl KeyLock {
-    /// Its name.
+    /// Returns the lock's id, which consists of the key's ring position and the lock's revision.
     #[must_use]
     pub fn id(&self) -> LockId {
         LockId { position: ring::position(self.key.as_bytes()), revision: self.revision }
     }
 
-    /// Its record: key and value.
+    /// Encodes the lock as a record, and returns the record's key and value.
     #[must_use]
     pub fn record(&self) -> (Bytes, Bytes) {
         let mut out = Vec::with_capacity(self.bytes());
@@ -125,7 +125,7 @@ fn lock_key(key: &Key) -> Vec<u8> {
     [&[SPACE_LOCKS], &key.as_bytes()[..]].concat()
 }
 
-/// The locks and the list of one shard.
+/// The in-memory lock table and commit list of one shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
     by_key: BTreeMap<Bytes, KeyLock>,
@@ -135,7 +135,7 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
-    /// Adds the record of a lock or of the list.
+    /// Decodes a lock record or a commit list record and adds it to the in-memory table.
     pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if key.first() != Some(&SPACE_LOCKS) {
             let listed = parse_commit_list_key(key).filter(|_| record.is_empty());
@@ -150,7 +150,7 @@ impl Locks {
         Ok(())
     }
 
-    /// Forgets a record that is gone, if it is one of these.
+    /// Removes the lock or commit list entry with this record key from memory. Ignores other record keys.
     pub(crate) fn forget(&mut self, key: &[u8]) {
         if let Some(lock) = key.strip_prefix(&[SPACE_LOCKS]).and_then(|name| self.by_key.remove(name)) {
             self.keys.remove(&lock.id());
@@ -161,41 +161,44 @@ impl Locks {
         debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
     }
 
-    /// Forgets all records with such keys.
+    /// Removes from memory all locks and commit list entries whose record key satisfies `is_gone`.
     pub(crate) fn forget_all(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
         let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
         gone.iter().for_each(|key| self.forget(key));
         self.commit_list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
     }
 
-    /// The lock of a key.
+    /// Returns the lock on `key`, if there is one.
     #[inline]
     pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
         if self.by_key.is_empty() { None } else { self.by_key.get(key.as_bytes()) }
     }
 
-    /// A lock on a key of a transaction.
+    /// Returns a lock that blocks the transaction, if any: a lock on one of its keys, or in the topic partition that it
+    /// operates on.
     pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
-        // Most of the time a shard has no lock, and then no key has to be looked up.
+        // Fast path: a shard usually has no locks, so no key needs to be looked up.
         self.by_key.first_key_value()?;
         transaction.keys().find_map(|key| self.of(key)).or_else(|| self.in_partition_of(transaction))
     }
 
-    /// A lock on any key that the transaction's command on a topic might compute.
+    /// Returns a lock in the topic partition that the transaction operates on, if any. A topic command computes its
+    /// keys when it runs, so it could touch any key in the partition.
     pub(super) fn in_partition_of(&self, transaction: &Transaction) -> Option<&KeyLock> {
         self.in_partition(&transaction.topic.as_ref()?.partition)
     }
 
-    /// A lock on any key of a partition.
+    /// Returns a lock on any key in the topic partition, or `None` if none of its keys is locked.
     pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&KeyLock> {
-        // The keys of a partition share a prefix, so the first lock at or behind that prefix decides.
+        // All keys of a partition share a prefix, so only the first lock at or after that prefix needs checking.
         let prefix = partition.prefix();
         let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then_some(lock)
     }
 
-    /// Whether a key must not expire yet. A transaction may rely on a key that it has locked, or on one that the expiry
-    /// would write in its partition. The row of the deadline stays, so the key is due again afterwards.
+    /// Returns whether a key's expiry must be deferred because of a lock. A transaction may depend on the key itself,
+    /// or on another key in the same topic partition that the expiry would write. The key stays in the expiry index, so
+    /// its expiry is retried later.
     pub(crate) fn defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
         match partition {
             Some(partition) if level >= Level::TOPIC_TIMERS => self.in_partition(partition).is_some(),
@@ -204,7 +207,7 @@ impl Locks {
         }
     }
 
-    /// Whether a lock is held.
+    /// Returns whether the lock with this id is currently held.
     pub(crate) fn has(&self, lock: LockId) -> bool {
         self.keys.contains_key(&lock)
     }
@@ -213,28 +216,30 @@ impl Locks {
         self.by_key.get(self.keys.get(&lock)?)
     }
 
-    /// All locks, ascending by key.
+    /// Iterates over all locks in ascending key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &KeyLock> {
         self.by_key.values()
     }
 
-    /// The locks of the keys in a range, ascending.
+    /// Iterates over the locks on keys in `range`, in ascending key order.
     pub(crate) fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyLock> {
         let locks = self.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
         locks.take_while(|(key, _)| range.contains(key)).map(|(_, lock)| lock)
     }
 
-    /// Whether further locks of so many bytes stay within [`LOCK_BYTES_MAX`].
+    /// Returns whether `bytes` more bytes of locks would fit within [`LOCK_BYTES_MAX`].
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.bytes + bytes <= LOCK_BYTES_MAX
     }
 
-    /// The commit list: each lock with the position of its transaction's primary key.
+    /// Returns the commit list: the committed locks in other shards, each with the ring position of its transaction's
+    /// primary key.
     pub(crate) fn commit_list(&self) -> &BTreeSet<(Position, LockId)> {
         &self.commit_list
     }
 
-    /// Locks a key. The lock in memory shares its bytes with its record, and not with the whole entry of the log.
+    /// Takes a lock and writes its record to the memtable. The in-memory lock shares its buffer with that record, so
+    /// that it does not keep the whole log entry alive.
     pub(super) fn lock(&mut self, records: &mut Memtable, lock: &KeyLock) {
         assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
         let (key, record) = lock.record();
@@ -243,7 +248,7 @@ impl Locks {
         debug_assert_eq!(self.of(&lock.key), Some(lock), "a lock comes back from its record as it went");
     }
 
-    /// Frees a lock, if it is held.
+    /// Releases a lock and deletes its record. Returns the lock, or `None` if it was not held.
     pub(super) fn unlock(&mut self, records: &mut Memtable, id: LockId) -> Option<KeyLock> {
         let lock = self.by_key.get(self.keys.get(&id)?)?.clone();
         let key = lock_key(&lock.key);
@@ -253,14 +258,14 @@ impl Locks {
         Some(lock)
     }
 
-    /// Puts a lock on the commit list.
+    /// Adds a lock to the commit list and writes its record, unless it is already listed.
     pub(super) fn add_to_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.commit_list.insert((primary, lock)) {
             records.set(&commit_list_key(primary, lock), Some(&[]));
         }
     }
 
-    /// Takes a lock off the commit list.
+    /// Removes a lock from the commit list and deletes its record, if it is listed.
     pub(super) fn remove_from_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.commit_list.remove(&(primary, lock)) {
             records.set(&commit_list_key(primary, lock), None);

@@ -1,4 +1,4 @@
-//! A shard's part in transactions over shards: its locks, and the steps of two-phase commit that change them.
+//! A shard's role in cross-shard transactions: its locks, and the two-phase commit steps that modify them.
 
 pub mod locks;
 pub(crate) mod two_phase;

@@ -1,13 +1,13 @@
-//! Applies the steps of two-phase commit to a shard's state. [`crate::model::command::two_phase`] explains the
-//! protocol.
+//! Applies two-phase commit steps to a shard's state. See [`crate::model::command::two_phase`] for the protocol.
 //!
-//! A shard has two roles, often at once. For its own keys it keeps locks (`Prepare`, `Finish`). As the primary shard of
-//! a transaction it keeps the decision in a session, and the commit list (`Decide`, `Resolve`, `Forget`). Steps are
-//! lost, repeated and overtaken, so each function here looks at what the state has before it changes anything.
+//! A shard has two roles, often at the same time. As a participant, it holds locks on its own keys (`Prepare`,
+//! `Finish`). As a transaction's primary shard, it stores the decision in a session and maintains the commit list
+//! (`Decide`, `Resolve`, `Forget`). Steps can be lost, duplicated and reordered, so every function here checks the
+//! current state before changing anything.
 //!
-//! Invariant: a shard answers for a transaction or a lock only while its arc has that position. A shard that has given
-//! the position away knows nothing any more, and "never heard of it" would abort a lock that the split child has
-//! committed.
+//! Invariant: a shard only responds to steps for a transaction or lock whose ring position is in its arc. After giving
+//! a position away in a split, the shard has no information about it, and responding "unknown transaction" would abort
+//! a lock that the split child has committed.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ use crate::{
     storage::disk::StoreError,
 };
 
-/// The parts of a state that a step changes, for the time of one command.
+/// The parts of a shard's state that a two-phase commit step modifies, borrowed for the duration of one command.
 pub(crate) struct Participant<'a> {
     pub(crate) writer: Writer<'a>,
     pub(crate) sessions: &'a mut Sessions,
@@ -38,18 +38,19 @@ pub(crate) struct Participant<'a> {
 }
 
 impl Participant<'_> {
-    /// Applies a step.
+    /// Applies one two-phase commit step and returns its outcome.
     pub(crate) fn step(&mut self, at: LastApplied, step: &Step) -> Result<CommandOutcome, StoreError> {
         if self.writer.header.arc.is_none() {
             return Ok(CommandOutcome::WrongShardKind);
         }
-        // After a split this shard knows nothing of the positions that it gave away, and must not answer for them.
+        // After a split, this shard has no information about the positions that it gave away, so it must not respond
+        // for them.
         if !step.positions().into_iter().all(|position| self.writer.header.has_position(position)) {
             return Ok(CommandOutcome::NotInArc);
         }
 
-        // A restore keeps transactions from locking or committing. The other steps only abort transactions or end
-        // decided ones, so they go on.
+        // During a restore, transactions can neither lock nor commit. The other steps only abort transactions or finish
+        // decided ones, so they are still allowed.
         if self.writer.header.is_closed() && matches!(step, Step::Prepare(_) | Step::Decide(_)) {
             return Ok(CommandOutcome::Closed);
         }
@@ -82,12 +83,13 @@ impl Participant<'_> {
         Ok(CommandOutcome::Stepped(Box::new(StepOutcome { answer, changes })))
     }
 
-    /// Locks all keys or none. A key that the same transaction has locked keeps its lock.
+    /// Applies a `Prepare` step, which locks either all of its keys or none. A key that the same transaction already
+    /// locked keeps its existing lock.
     fn prepare(&mut self, prepare: &Prepare) -> Result<StepAnswer, StoreError> {
         let Prepare { owner, part, read_bytes_max, .. } = prepare;
         let keys: BTreeSet<&Key> = part.keys().collect();
 
-        // A `Prepare` never waits for a lock, so two transactions can not deadlock: the later one aborts.
+        // A `Prepare` never waits for a lock, so transactions cannot deadlock: the later one aborts.
         let is_taken = keys.iter().any(|key| self.locks.of(key).is_some_and(|lock| lock.owner != *owner));
         if is_taken
             || !self
@@ -102,7 +104,8 @@ impl Participant<'_> {
             return Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current }));
         }
 
-        // All reads come before the first lock, because a transaction that reads too much must leave none behind.
+        // Do all reads before taking any lock, because a transaction that exceeds the read limit must not leave locks
+        // behind.
         let mut wanted = Vec::with_capacity(keys.len());
         let mut read_bytes = 0;
         for key in keys {
@@ -110,7 +113,7 @@ impl Participant<'_> {
             let is_read = part.reads.contains(key);
             let by = part.increments.iter().find(|(counter, _)| counter == key).map(|(_, by)| *by);
 
-            // A put needs no old record. A delete does, because deleting an absent key writes nothing.
+            // A put doesn't need the old record. A delete does, because deleting an absent key writes nothing.
             let old = if is_read || by.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
             let added = by.map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by));
             let sum = match added.transpose() {
@@ -134,7 +137,8 @@ impl Participant<'_> {
 
         let granted = wanted.into_iter().map(|(key, intent, entry)| {
             let is_written = intent != Intent::Keep;
-            // A `Prepare` that is sent again must name the same locks: the `Decide` may list those of the first answer.
+            // A retried `Prepare` must return the same locks, because the `Decide` may list the locks from the first
+            // response.
             let held = self.locks.of(&key).map(|lock| lock.revision);
             point!(PreparedTwice if held.is_some());
             let revision = held.unwrap_or_else(|| {
@@ -153,23 +157,25 @@ impl Participant<'_> {
         Ok(StepAnswer::Granted(granted))
     }
 
-    /// Commits a transaction or aborts it, unless it is decided already. The other shards have granted their locks.
+    /// Applies a `Decide` step on the primary shard, after the other shards have granted their locks. Commits or aborts
+    /// the transaction, unless it is already decided.
     fn decide(&mut self, at: LastApplied, decide: &Decide, changes: &mut Vec<Change>) -> Result<Decision, StoreError> {
         let Decide { stamp, transaction, bytes, granted } = decide;
-        // An outcome in the session stands, whether an earlier `Decide` or a `Resolve` has left it.
+        // An outcome that is already in the session is final, whether it came from an earlier `Decide` or from a
+        // `Resolve`.
         let is_full = match self.sessions.answer(*stamp, at) {
             None if transaction.topic.is_some() && !self.writer.may_read_head() => true,
             None => self.locks.commit_list().len() >= COMMIT_LIST_LOCKS_MAX,
-            // A write would be refused, but other shards hold locks that wait for a decision. So the transaction is
-            // aborted.
+            // An ordinary write would be rejected, but other shards hold locks that are waiting for a decision, so
+            // abort the transaction instead.
             Some(CommandOutcome::SessionFull) => true,
             Some(outcome) => return Ok(decision_of(outcome)),
         };
 
-        // Keys without a granted lock are the primary shard's own. They were never locked for this transaction, so they
-        // must be free now.
+        // Keys without a granted lock belong to the primary shard. They were never locked for this transaction, so they
+        // must be unlocked now.
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
-        // A split may have taken one of the primary shard's own keys away since the transaction began.
+        // A split may have moved one of the primary shard's keys to another shard since the transaction started.
         let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();
         let is_blocked = is_full || self.locks.in_partition_of(transaction).is_some();
         let done = if is_blocked || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
@@ -179,16 +185,19 @@ impl Participant<'_> {
             self.writer.run_transaction(transaction, granted, *bytes)?
         };
 
-        // This is the commit point. The outcome, the own writes and the list all come from this one entry.
+        // This is the commit point. The outcome, the primary's own writes and the commit list entries are all applied
+        // by this one log entry.
         self.sessions.force_remember(*stamp, done.clone());
         let decision = decision_of(done.into());
         if let Decision::Committed { revisions, .. } = &decision {
-            // The session may forget the outcome before the locks are finished. The list stays until a `Forget`.
+            // The session may discard the outcome before the locks are released. The commit list keeps them until a
+            // `Forget` step.
             for lock in granted.iter().filter(|granted| granted.is_written) {
                 self.locks.add_to_commit_list(&mut self.writer.memtables.active, transaction.position(), lock.id());
             }
 
-            // Only the own keys change here. The others change in their shards, with the `Finish` of their locks.
+            // Only the primary's own keys change here. The other keys change in their own shards, when a `Finish` step
+            // releases their locks.
             let own = transaction.mutations.iter().zip(revisions.iter().copied());
             let own = own.filter(|(mutation, revision)| is_own(&mutation.key) && *revision > Revision(0));
             changes.extend(own.map(|(mutation, revision)| {
@@ -199,27 +208,28 @@ impl Participant<'_> {
         Ok(decision)
     }
 
-    /// Aborts a transaction unless it is decided. It looks at no lock of the primary shard, and does not count as a use
-    /// of the session.
+    /// Applies a `Resolve` step: returns the transaction's decision, aborting it first if it is still undecided. This
+    /// ignores the primary shard's locks, and does not count as a use of the session for LRU eviction.
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         decision_on(self.sessions, &resolve.owner).unwrap_or_else(|| {
-            // The session remembers the abort, so that a `Decide` that comes later finds it and does not commit.
+            // Record the abort in the session, so that a late `Decide` finds it and does not commit.
             self.sessions.force_remember(resolve.stamp(), resolve.reason.into());
             Decision::NotDone(resolve.reason)
         })
     }
 
-    /// The decision, with those of these locks that are on the commit list.
+    /// Builds the response to a `Decide` or `Resolve` step: the decision, and the subset of `locks` that is on the
+    /// commit list.
     fn answer(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
-        // The session may have forgotten the outcome. The list then still tells which locks have committed.
+        // Even if the session has discarded the outcome, the commit list still shows which locks were committed.
         let listed: Vec<_> = locks.filter(|lock| self.locks.commit_list().contains(&(primary, *lock))).collect();
         point!(ListOutlivedItsOutcome if decision == Decision::Forgotten && !listed.is_empty());
         StepAnswer::Decided(decision, listed)
     }
 
-    /// Frees a lock, and does its write if it commits.
+    /// Releases a lock, and applies its pending write if the transaction committed.
     fn finish(&mut self, id: LockId, resolution: Resolution) -> Result<Option<Change>, StoreError> {
-        // The lock is gone if another node has finished it first.
+        // The lock no longer exists if another node finished it first.
         let lock =
             self.locks.unlock(&mut self.writer.memtables.active, id).filter(|_| resolution == Resolution::Commit);
         let Some(KeyLock { key, revision, intent, .. }) = lock else { return Ok(None) };
@@ -231,17 +241,20 @@ impl Participant<'_> {
     }
 }
 
-/// The decision on a transaction whose primary shard has these sessions; `None` while it may still commit.
+/// Looks up a transaction's decision in the sessions of its primary shard. Returns `None` if the transaction is
+/// undecided and may still commit.
 pub(crate) fn decision_on(sessions: &Sessions, owner: &TransactionId) -> Option<Decision> {
     let session = sessions.get(owner.session);
     match session.filter(|session| session.owner() == owner.user && owner.sequence >= session.floor()) {
         Some(session) => session.outcome(owner.sequence).map(|outcome| decision_of(outcome.clone().into())),
-        // A `Decide` needs the session, and a sequence from its floor on. Neither comes back, so this is final too.
+        // A `Decide` needs the session to exist and the sequence number to be at or above the floor. Neither can become
+        // true again, so this result is final too.
         None => Some(Decision::Forgotten),
     }
 }
 
-/// The outcome of another kind of write under the same number also keeps the transaction from committing.
+/// Converts the outcome stored in a session into a transaction decision. If a different kind of write used the same
+/// sequence number, the transaction can no longer commit, and the result is `Decision::Forgotten`.
 fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),

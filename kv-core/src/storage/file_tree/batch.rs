@@ -1,4 +1,5 @@
-//! Lookups of many keys, whose sections are read together. A disk serves many reads in about the time of one.
+//! Batched lookups, which read the file sections for many keys concurrently. A disk can serve many concurrent reads in
+//! about the time of one.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +8,15 @@ use bytes::Bytes;
 use super::{FileTree, OpenFile};
 use crate::storage::span::StoreError;
 
-/// Bytes of sections after which a batch goes on only for its first key.
+/// Memory budget of a batched lookup, in bytes of values found and sections to read. Once it is reached, the remaining
+/// keys are left to the next batch, except that the first key always completes.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl<F: OpenFile> FileTree<F> {
-    /// The values of some keys, in their order.
+    /// Looks up several keys, and returns their values in the same order.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn get_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let mut values = Vec::with_capacity(keys.len());
         while values.len() < keys.len() {
@@ -23,24 +25,25 @@ impl<F: OpenFile> FileTree<F> {
         Ok(values)
     }
 
-    /// The values of the first of these keys: at least one, and as many as some MiB hold.
+    /// Looks up a prefix of `keys` in one batch, and returns the values in the same order. The batch covers at least
+    /// one key, and as many more as fit in a few MiB.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn get_first(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let are_ascending = keys.is_sorted();
         let mut values: Vec<Option<Bytes>> = vec![None; keys.len()];
-        // The position of each key that is not found yet, and the number of files that may still have it.
+        // For each unresolved key: its position in `keys`, and the number of files that are still to be searched.
         let mut open: Vec<_> = (0..keys.len()).map(|at| (at, self.files.len())).collect();
         while !open.is_empty() {
-            // Each round picks, for every open key, the newest file that may have it, and reads all those sections at
-            // once.
+            // Each round picks the newest remaining file that may contain each unresolved key, and reads all of those
+            // sections concurrently.
             let mut bytes: usize = values.iter().flatten().map(Bytes::len).sum();
             let mut wanted = Vec::new();
             let mut slots = BTreeMap::new();
             let mut sections = Vec::new();
             for (at, files) in std::mem::take(&mut open) {
-                // The keys from here on are left to the next call. The first key always goes on, so that each call
+                // Leave the remaining keys to the next call. The first key is always processed, so that every call
                 // makes progress.
                 if bytes >= BATCH_BYTES_MAX && at > 0 {
                     values.truncate(at);
@@ -53,7 +56,7 @@ impl<F: OpenFile> FileTree<F> {
                     continue;
                 };
 
-                // Keys in the same section share one read.
+                // Keys in the same section share a single read.
                 let slot = *slots.entry((file, number)).or_insert_with(|| {
                     bytes += self.files[file].extent(number).record_bytes;
                     sections.push((&self.files[file], number));
@@ -67,12 +70,13 @@ impl<F: OpenFile> FileTree<F> {
             let read: Vec<_> =
                 read.map(|((file, number), bytes)| file.check(number, bytes)).collect::<Result<_, _>>()?;
 
-            // Ascending keys need only one pass over each section.
+            // If the keys are sorted, a single pass over each section is enough.
             let mut positions = vec![0; read.len()];
             for (at, file, slot) in wanted {
                 let position = if are_ascending { &mut positions[slot] } else { &mut 0 };
 
-                // A filter may admit a key that its file lacks. The next round looks for that key in the older files.
+                // The Bloom filter may have given a false positive. In that case, the next round searches the older
+                // files.
                 match read[slot].find_from(position, keys[at])? {
                     Some(value) => values[at] = value,
                     None => open.push((at, file)),

@@ -1,15 +1,15 @@
-//! The blocks of a checkpoint file, which readers of whole files and lookups both decode here.
+//! The block format of checkpoint files, used both for reading whole files and for lookups.
 //!
-//! | part | bytes |
+//! | part | contents (size in bytes) |
 //! |---|---|
-//! | head | the length of the payload, with the top bit set if it is compressed (4); its CRC32 (4) |
-//! | raw payload | records |
-//! | compressed payload | the length of the records (4), and one zstd frame of them with a content checksum |
+//! | header | payload length, with the top bit set if the payload is compressed (4); CRC32 of the payload (4) |
+//! | uncompressed payload | records |
+//! | compressed payload | uncompressed length of the records (4); a single zstd frame with a content checksum |
 //!
-//! The CRC is seeded with the block's offset in the file, plus 2^63 if the block is compressed. So it also shows a block
-//! in the wrong place, and a flipped top bit.
+//! The CRC is seeded with the block's file offset, plus 2^63 if the block is compressed. It therefore also detects a
+//! misplaced block and a flipped compression bit.
 //!
-//! Invariant: zstd sees only frames that have passed their CRC, and writes at most [`BLOCK_BYTES_MAX`].
+//! Invariant: zstd only receives frames that passed their CRC check, and outputs at most [`BLOCK_BYTES_MAX`] bytes.
 
 use std::cell::RefCell;
 
@@ -22,19 +22,21 @@ use zstd::{
 
 use crate::model::codec::{CodecError, Reader};
 
-/// Bytes before a block's payload.
+/// Size of a block header in bytes: the payload length and the CRC.
 pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
-/// Most bytes of the records of a block. A record is never split, and the largest is a session of about 4.2 MiB. A
-/// larger block is refused.
+/// Maximum uncompressed size of a block's records, in bytes. Larger blocks are rejected. A record is never split across
+/// blocks, and the largest possible record is a session of about 4.2 MiB.
 pub(crate) const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 const COMPRESSED_FLAG: u32 = 1 << 31;
-/// Bytes of a compressed payload before its frame.
+/// Size in bytes of the length prefix that precedes the zstd frame in a compressed payload.
 const LENGTH_BYTES: usize = 4;
-/// The fastest level of zstd that still codes single bytes by their frequency, on which text depends.
+/// The zstd compression level. This is the fastest level that still entropy-codes literals, which matters for
+/// compressing text.
 const ZSTD_LEVEL: i32 = 1;
 
-// A context costs more to make than a block to decode. It is only scratch memory, and no result depends on its past.
+// Creating a zstd context costs more than decoding a block, so reuse one per thread. A context is only scratch memory:
+// results never depend on its earlier use.
 thread_local! {
     static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::new(new_compressor());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
@@ -42,12 +44,13 @@ thread_local! {
 
 fn new_compressor() -> Compressor<'static> {
     let mut compressor = Compressor::new(ZSTD_LEVEL).expect("zstd has this level");
-    // A faulty compressor would damage all replicas alike. With this checksum the read-back of the file finds that.
+    // A faulty compressor would corrupt all replicas identically. With this checksum, the corruption is detected when
+    // the file is read back.
     compressor.set_parameter(CParameter::ChecksumFlag(true)).expect("zstd has content checksums");
     compressor
 }
 
-/// The CRC of bytes at this offset of a file.
+/// Returns the CRC32 of `bytes`, seeded with their offset in the file.
 pub(crate) fn checksum(offset: u64, bytes: &[u8]) -> u32 {
     let mut hasher = Hasher::new();
     hasher.update(&offset.to_le_bytes());
@@ -55,7 +58,7 @@ pub(crate) fn checksum(offset: u64, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// The head of a block.
+/// The header of a block in a checkpoint file: the payload's length, compression flag and CRC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockHead {
     pub(crate) payload_bytes: usize,
@@ -64,7 +67,7 @@ pub(crate) struct BlockHead {
 }
 
 impl BlockHead {
-    /// The head of the block that begins at this offset of its file.
+    /// Builds the header for a block with the given payload that starts at `offset` in its file.
     pub(crate) fn of(offset: u64, payload: &[u8], is_compressed: bool) -> Self {
         let seed = offset | u64::from(is_compressed) << 63;
         Self { payload_bytes: payload.len(), is_compressed, crc: checksum(seed, payload) }
@@ -86,13 +89,13 @@ impl BlockHead {
         Ok(Self { payload_bytes, is_compressed: length & COMPRESSED_FLAG != 0, crc: reader.u32()? })
     }
 
-    /// The size of the whole block in the file.
+    /// Returns the block's size on disk in bytes, including the header.
     pub(crate) fn block_bytes(self) -> usize {
         BLOCK_HEAD_BYTES + self.payload_bytes
     }
 
-    /// Checks the payload of the block at this offset, and returns its records. A compressed block is refused if they
-    /// would be more than `saved_bytes_max` longer than the block.
+    /// Verifies the payload of the block at `offset` and returns its records, decompressing them if necessary. A
+    /// compressed block is rejected if its records would be more than `saved_bytes_max` bytes larger than the block.
     pub(crate) fn records(self, offset: u64, payload: Bytes, saved_bytes_max: u64) -> Result<Bytes, CodecError> {
         if Self::of(offset, &payload, self.is_compressed) != self {
             return Err(CodecError("the checksum of a block"));
@@ -101,15 +104,15 @@ impl BlockHead {
             return Ok(payload);
         }
 
-        // The length is checked before memory is allocated for it. No writer keeps a compressed block that saves
-        // nothing.
+        // Validate the length before allocating memory for it. Writers never store a compressed block that saves no
+        // space.
         let length = Reader::new(payload.clone()).u32()? as usize;
         let saved_bytes = length.saturating_sub(self.block_bytes()) as u64;
         if length > BLOCK_BYTES_MAX || !(1..=saved_bytes_max).contains(&saved_bytes) {
             return Err(CodecError("a compressed block with a possible length"));
         }
 
-        // Left to itself, zstd would go on with further frames.
+        // By default, zstd would also decompress any frames that follow the first.
         let frame = &payload[LENGTH_BYTES..];
         if find_frame_compressed_size(frame) != Ok(frame.len()) {
             return Err(CodecError("a compressed block of one frame"));
@@ -123,7 +126,8 @@ impl BlockHead {
     }
 }
 
-/// The payload of a compressed block of these records, if that block is at least a quarter smaller than they are.
+/// Compresses records into a block payload. Returns `None` unless the resulting block is at least 25% smaller than the
+/// records.
 pub(crate) fn compress(records: &[u8]) -> Option<Vec<u8>> {
     let frame = COMPRESSOR.with_borrow_mut(|zstd| zstd.compress(records)).ok()?;
     let length = u32::try_from(records.len()).ok()?;
@@ -132,7 +136,8 @@ pub(crate) fn compress(records: &[u8]) -> Option<Vec<u8>> {
     (4 * block_bytes <= 3 * records.len()).then(|| [&length.to_le_bytes()[..], &frame].concat())
 }
 
-/// The records of adjacent compressed blocks, which begin at this offset and should have so many bytes of records.
+/// Verifies and decompresses consecutive compressed blocks that start at file offset `offset`, and returns their
+/// concatenated records. `record_bytes` is the expected uncompressed size.
 pub(super) fn decompress_all(mut offset: u64, mut blocks: Bytes, record_bytes: usize) -> Result<Bytes, CodecError> {
     let mut saved_bytes_left = record_bytes.saturating_sub(blocks.len());
     let mut parts = Vec::new();
@@ -158,7 +163,7 @@ mod tests {
 
     const RECORDS: [u8; 100] = [b'a'; 100];
 
-    /// Decodes a payload whose CRC is right, as a forger would make it.
+    /// Decodes an arbitrary compressed payload with a valid CRC, as an attacker could craft it.
     fn decode_forged(payload: Vec<u8>, saved_bytes_max: u64) -> Result<Bytes, CodecError> {
         BlockHead::of(8, &payload, true).records(8, payload.into(), saved_bytes_max)
     }

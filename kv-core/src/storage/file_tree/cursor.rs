@@ -1,7 +1,7 @@
-//! A position in one file, which moves through a span in its direction.
+//! A cursor over the records of one checkpoint file within a key range, in either direction.
 //!
-//! Where memory allows it, a long record is alone in its section, so the index knows its key. Such a section is only
-//! read if its record is returned.
+//! If the index's memory budget allows, a large record gets a section of its own, and the index holds its full key. The
+//! cursor only reads such a section if the record is actually returned.
 
 use std::ops::Range;
 
@@ -13,32 +13,33 @@ use super::{
 };
 use crate::storage::span::{Span, StoreError};
 
-/// A cursor announces as many bytes as it has read, once these are so many. So a short scan reads nothing in vain.
+/// Number of bytes that a cursor must read before it starts read-ahead, so that short scans don't read unneeded data.
+/// From then on, it requests as many bytes as it has read so far.
 const READ_AHEAD_BYTES_MIN: usize = 8 * 1024;
-/// Most bytes that it announces at once.
+/// Maximum size of a single read-ahead request, in bytes.
 const READ_AHEAD_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) struct Cursor<'a, F, E> {
     read_extent: ReadExtent<'a, F, E>,
     file: &'a IndexedFile<F>,
     span: &'a Span<'a>,
-    /// The sections that it has not come to yet.
+    /// The numbers of the sections that the cursor has not visited yet.
     ahead: Range<usize>,
-    /// The current section, if that has one record and is not read yet.
+    /// The number of the current section, if it holds a single record and has not been read yet.
     unread: Option<usize>,
     section: Section,
-    /// The records of `section` that are left. The current one is the last.
+    /// The remaining records of the current section, in reverse scan order: the current record is last.
     remaining: Vec<Record>,
-    /// The bytes of records that it has read.
+    /// Number of record bytes that the cursor has read so far, after decompression.
     pub(super) read_bytes: usize,
-    /// The bytes that these take in the file.
+    /// Number of bytes that the cursor has read from the file so far, before decompression.
     stored_bytes: usize,
-    /// The value of `stored_bytes` at which it announces further reads.
+    /// The value of `stored_bytes` at which the cursor issues its next read-ahead request.
     next_read_ahead_at: usize,
 }
 
 impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
-    /// A cursor at the first record of the span.
+    /// Creates a cursor positioned at the span's first record in scan order.
     pub(super) fn new(
         file: &'a IndexedFile<F>,
         span: &'a Span<'a>,
@@ -61,7 +62,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         Ok(cursor)
     }
 
-    /// The current key; `None` at the end.
+    /// Returns the key of the current record, or `None` if the cursor is exhausted.
     pub(super) fn key(&self) -> Option<&[u8]> {
         match self.unread {
             Some(number) => Some(self.file.index.first_key(self.file.index.place(number))),
@@ -69,7 +70,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         }
     }
 
-    /// The current key with its value or tombstone. Only where there is a [key](Self::key).
+    /// Returns the current record's key and value, with `None` for a tombstone. Must only be called while
+    /// [`key`](Self::key) returns `Some`.
     pub(super) fn record(&mut self) -> Result<(Bytes, Option<Bytes>), E> {
         if let Some(number) = self.unread.take() {
             self.read(number)?;
@@ -82,7 +84,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         Ok((Bytes::copy_from_slice(self.section.key(record)), self.section.value(record)))
     }
 
-    /// Goes to the next record.
+    /// Moves the cursor to the next record in scan order.
     pub(super) fn advance(&mut self) -> Result<(), E> {
         self.unread = None;
         self.remaining.pop();
@@ -91,8 +93,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
                 break;
             };
 
-            // The index has the key of a section with one record, so the read can wait. It is saved if a newer file
-            // hides the record, or the scan ends before it.
+            // The index holds the key of a single-record section, so defer the read. It is avoided entirely if a newer
+            // file shadows the record, or if the scan ends first.
             let place = self.file.index.place(number);
             if place.is_single {
                 self.unread = self.is_within(self.file.index.first_key(place)).then_some(number);
@@ -106,7 +108,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
     fn read(&mut self, number: usize) -> Result<(), E> {
         let mut extent = self.file.extent(number);
 
-        // The read-ahead grows with the bytes that the scan has read, so a short scan fetches little in vain.
+        // The read-ahead window grows with the number of bytes read, so a short scan wastes little IO.
         if self.stored_bytes >= self.next_read_ahead_at && !self.ahead.is_empty() {
             let count = self.stored_bytes.min(READ_AHEAD_BYTES_MAX);
             self.next_read_ahead_at = self.stored_bytes + count;
@@ -127,7 +129,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             }
         }
 
-        // Records are popped from the end, so the next one in the scan's direction must be the last.
+        // Records are popped from the end, so the next record in scan order must come last.
         if !self.span.reverse {
             self.remaining.reverse();
         }

@@ -1,4 +1,4 @@
-//! One file of a tree, with its index. Every read of it is checked.
+//! A single checkpoint file and its index. Every read from the file is verified against a checksum.
 
 use std::ops::Range;
 
@@ -7,47 +7,49 @@ use bytes::Bytes;
 use super::{block::decompress_all, index::FileIndex, row_cache::Row, section::Section};
 use crate::storage::span::StoreError;
 
-/// The bytes of a section in its file.
+/// The location and size of a section (the unit of a single read) in a checkpoint file.
 #[derive(Clone, Debug)]
 pub struct Extent {
-    /// The first.
+    /// The file offset of the section's first byte.
     pub offset: u64,
-    /// Their number.
+    /// The section's size on disk, in bytes.
     pub bytes: usize,
-    /// The size of its records. It is larger exactly if the section is compressed.
+    /// The uncompressed size of the section's records, in bytes. It exceeds `bytes` if and only if the section is
+    /// compressed.
     pub record_bytes: usize,
-    /// Whether the section has one record only.
+    /// Whether the section contains exactly one record.
     pub is_one_record: bool,
-    /// The bytes that a scan expects to read next; mostly none.
+    /// The file range that a scan expects to read next, as a read-ahead hint. Usually empty.
     pub(super) read_ahead: Range<u64>,
 }
 
 impl Extent {
-    /// Whether the section consists of compressed blocks.
+    /// Returns whether the section consists of compressed blocks.
     #[must_use]
     pub fn is_compressed(&self) -> bool {
         self.record_bytes > self.bytes
     }
 }
 
-/// A way to read the records of a section, which may fail with `E`.
+/// A callback that reads the records of one section from a file, and may fail with `E`.
 pub type ReadExtent<'a, F, E> = &'a dyn Fn(&F, &Extent) -> Result<Bytes, E>;
 
-/// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
+/// An open checkpoint file. It should remain readable after its path is replaced or removed, because reads that run
+/// concurrently with a compaction could otherwise fail.
 pub trait OpenFile {
-    /// Reads exactly `count` bytes.
+    /// Reads exactly `count` bytes starting at `offset`.
     ///
     /// # Errors
-    /// If not all of them can be read.
+    /// Fails if fewer bytes can be read.
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError>;
 
-    /// Announces reads of these bytes, which may reach past the end.
+    /// Hints that the given byte range will be read soon. The range may extend past the end of the file.
     fn read_ahead(&self, _bytes: Range<u64>) {}
 
-    /// The records of a section, from its bytes in the file.
+    /// Returns a section's records given its bytes on disk, decompressing them if necessary.
     ///
     /// # Errors
-    /// If it is compressed, and has changed.
+    /// Fails if the section is compressed and corrupt.
     fn decompress(&self, extent: &Extent, stored: Bytes) -> Result<Bytes, StoreError> {
         if !extent.is_compressed() {
             return Ok(stored);
@@ -56,10 +58,10 @@ pub trait OpenFile {
             .map_err(|_| corruption_error(self.path(), extent.offset))
     }
 
-    /// Reads the records of a section, and announces those that follow it.
+    /// Reads and decompresses a section's records, and issues the extent's read-ahead hint, if any.
     ///
     /// # Errors
-    /// As [`OpenFile::read_at`] and [`OpenFile::decompress`].
+    /// Fails if [`OpenFile::read_at`] or [`OpenFile::decompress`] fails.
     fn read(&self, extent: &Extent) -> Result<Bytes, StoreError> {
         if !extent.read_ahead.is_empty() {
             self.read_ahead(extent.read_ahead.clone());
@@ -67,29 +69,32 @@ pub trait OpenFile {
         self.decompress(extent, self.read_at(extent.offset, extent.bytes)?)
     }
 
-    /// Reads the records of sections, if possible at the same time. Returns them in the given order.
+    /// Reads the records of several sections, concurrently if possible, and returns them in the order given.
     ///
     /// # Errors
-    /// As [`OpenFile::read`].
+    /// Fails if any of the reads fails, as described for [`OpenFile::read`].
     fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
         extents.iter().map(|(file, extent)| file.read(extent)).collect()
     }
 
-    /// Calls [`RowCache::get`](super::RowCache::get), if its node has that cache.
+    /// Looks up this file's row for a key with [`RowCache::get`](super::RowCache::get). Returns `None` on a cache miss,
+    /// or if the node has no row cache.
     ///
     /// # Errors
-    /// If the row has changed in memory.
+    /// Fails if the cached row was corrupted in memory.
     fn cached_row(&self, _key: &[u8]) -> Result<Option<Row>, StoreError> {
         Ok(None)
     }
 
-    /// Calls [`RowCache::offer`](super::RowCache::offer), if its node has that cache.
+    /// Offers a row that was read from this file to the row cache with [`RowCache::offer`](super::RowCache::offer).
+    /// Does nothing if the node has no row cache.
     fn offer_row(&self, _key: &[u8], _row: &Row) {}
 
-    /// Its path when it was opened, for messages.
+    /// Returns the path under which the file was opened, for use in error messages.
     fn path(&self) -> &str;
 
-    /// Counts a lookup of a key that no file of the tree has, for metrics.
+    /// Records in the metrics a lookup of a key that is in none of the tree's files. The argument says whether a Bloom
+    /// filter gave a false positive for it.
     fn count_absent_key(&self, _has_passed_a_filter: bool) {}
 }
 
@@ -111,7 +116,8 @@ impl<F: OpenFile> IndexedFile<F> {
         }
     }
 
-    /// The section with this number, from the records that were read for it.
+    /// Verifies the bytes that were read for section `number` against the CRC in the index, and returns them as a
+    /// `Section`.
     pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
         let place = self.index.place(number);
         if crc32fast::hash(&bytes) != place.crc {

@@ -1,14 +1,15 @@
-//! A tree of the key index that has no records of its own: it reads them from the checkpoint's files.
-//!
-//! The files are sorted and never change. So a [`FileIndex`] in memory is enough to find a record with one small read.
-//! A lookup asks the files from the newest to the oldest, and the first that has the key decides. A scan merges all
+//! A replica's part of the key index (its *tree*), which stores no records itself but reads them from the checkpoint
 //! files.
 //!
-//! Invariant: the files of a tree form a chain, in which each is based on the one before. The tree therefore holds
-//! exactly the state of its newest file.
+//! The files are sorted and immutable, so an in-memory [`FileIndex`] is enough to find a record with one small read. A
+//! lookup searches the files from newest to oldest, and stops at the first one that contains the key. A scan merges all
+//! files.
 //!
-//! Invariant: bytes that differ from those which the index was made from are never used. They are an error, and the
-//! replica is loaded again.
+//! Invariant: the files of a tree form a chain, in which each file builds on the previous one. The tree therefore holds
+//! exactly the state as of its newest file.
+//!
+//! Invariant: data that differs from what the index was built from is never used. Reading it returns an error, and the
+//! replica is reloaded.
 
 mod batch;
 pub(crate) mod block;
@@ -40,58 +41,62 @@ use crate::{
     },
 };
 
-/// Bytes of records after which a scan in a turn ends.
+/// Maximum number of record bytes that a scan on the event loop reads before it stops and returns a partial result.
 pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The calls by which the checkpoint thread fills a key index of [`FileTree`]s.
+/// The operations with which the checkpoint thread maintains a key index that consists of [`FileTree`]s.
 ///
-/// Indexes are *stored* under the hashes of their files, for the next start. The store may lose or alter them without
-/// notice, so its calls report no errors.
+/// File indexes are *stored* under the hash of their file, so that the next start can reuse them. The store may
+/// silently lose or alter them, so those operations don't report errors.
 pub trait FileTrees: StateStore {
-    /// The plan for the indexes of further files, which have so many bytes together.
+    /// Returns the memory budget and parameters for indexing new files with a total size of `file_bytes`.
     fn plan(&self, file_bytes: u64) -> IndexPlan;
 
-    /// Opens the file at a path of the [`FileDisk`](crate::storage::disk::FileDisk), and adds it to a tree as
-    /// [`FileTree::with`] does. Readers see the tree either with the file or without it.
+    /// Opens the file at `path` on the [`FileDisk`](crate::storage::disk::FileDisk) and adds it to a replica's tree, as
+    /// [`FileTree::with`] does. The change is atomic for readers.
     ///
     /// # Errors
-    /// If the tree does not exist, the file can't be opened, or it does not fit the chain.
+    /// Fails if the tree does not exist, the file can't be opened, or the file does not fit into the tree's chain of
+    /// files.
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError>;
 
-    /// Calls [`FileTree::check_indexes`].
+    /// Verifies the in-memory indexes of a replica's files with [`FileTree::check_indexes`].
     ///
     /// # Errors
-    /// If the tree does not exist, or an index has changed.
+    /// Fails if the tree does not exist or an index is corrupt.
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
 
-    /// Keeps a file of a tree readable, although its name is about to be taken or removed.
+    /// Keeps one of a replica's files open, so that it stays readable after its path is replaced or removed.
     fn keep_open(&self, tree: ReplicaId, path: &str);
 
-    /// Stores the index of a file. It outlives a reset or removal of the tree.
+    /// Persists the encoded index of the file with the given hash. The stored index survives a reset or removal of the
+    /// tree.
     fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]);
 
-    /// The stored index of a file.
+    /// Returns the persisted index of the file with the given hash, if there is one.
     fn stored_index(&self, tree: ReplicaId, file_hash: u128) -> Option<Bytes>;
 
-    /// Deletes the stored indexes of a tree, except for those of files whose hash `keep` accepts.
+    /// Deletes a replica's persisted file indexes, except those whose file hash satisfies `keep`.
     fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool);
 
-    /// Whether all stored indexes fit into memory. They may have been made for a larger budget.
+    /// Returns whether all persisted file indexes fit in the current memory budget. They may have been built for a
+    /// larger one.
     fn stored_indexes_fit(&self) -> bool;
 }
 
-/// The files of a checkpoint, the oldest first. Clones share them.
+/// A read view of a checkpoint's files (a base and its deltas) as one sorted map. Clones share the underlying files.
 #[derive(Debug)]
 pub struct FileTree<F> {
     files: Vec<Arc<IndexedFile<F>>>,
 }
 
-/// The reason for which a key is looked up.
+/// The reason for a key lookup, which determines how the lookup uses the row cache and metrics.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LookupPurpose {
-    /// Only this fills the cache of rows. A write is about to replace the record that it reads.
+    /// A client's get. Only these lookups fill the row cache, because a write is about to replace the record that it
+    /// reads.
     Get,
-    /// A turn will repeat the lookup, and count it then.
+    /// A prefetch. The event loop will repeat the lookup, and count it in the metrics then.
     Fetch,
     Other,
 }
@@ -109,13 +114,14 @@ impl<F> Clone for FileTree<F> {
 }
 
 impl<F: OpenFile> FileTree<F> {
-    /// The tree with one more file. The file takes the place of those that it was merged from, or follows the newest.
+    /// Returns a copy of the tree with `file` added. A compaction output replaces its input files, and a new delta is
+    /// appended after the newest file.
     ///
     /// # Errors
-    /// If the files would not form a chain.
+    /// Fails if the resulting files would not form a chain, in which each file builds on the previous one.
     pub fn with(&self, file: F, index: FileIndex) -> Result<Self, StoreError> {
-        // The file replaces all files after the state that it is based on, up to its own state. For a new delta there
-        // are none.
+        // The new file replaces all files after the state that it is based on, up to its own state. For a new delta,
+        // there are no such files.
         let first = self.files.partition_point(|old| Some(old.index.state) <= index.based_on);
         let end = self.files.partition_point(|old| old.index.state <= index.state);
         let fits_before = self.files[..first].last().map(|before| before.index.state) == index.based_on;
@@ -125,7 +131,7 @@ impl<F: OpenFile> FileTree<F> {
         }
 
         point!(FileTreeCompacted if first < end);
-        // Deltas that were written during a merge stay behind the merged file.
+        // Deltas that were written during a compaction stay after the compacted file.
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
         assert!(
@@ -135,16 +141,16 @@ impl<F: OpenFile> FileTree<F> {
         Ok(Self { files })
     }
 
-    /// Its files, the oldest first.
+    /// Iterates over the tree's files from oldest to newest.
     pub fn files(&self) -> impl Iterator<Item = &F> {
         self.files.iter().map(|file| &file.file)
     }
 
-    /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older
-    /// file.
+    /// Verifies each file's in-memory Bloom filter and section bounds against their checksum. A flipped bit in them
+    /// could make a lookup fall through to an older file.
     ///
     /// # Errors
-    /// If an index has changed in memory.
+    /// Fails if an index was corrupted in memory.
     pub fn check_indexes(&self) -> Result<(), StoreError> {
         match self.files.iter().find(|file| !file.index.is_intact()) {
             Some(file) => Err(StoreError(format!("the index of {} has changed in memory", file.file.path()))),
@@ -152,42 +158,42 @@ impl<F: OpenFile> FileTree<F> {
         }
     }
 
-    /// The value of a key.
+    /// Looks up a key and returns its value, or `None` if the key is absent or deleted.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.find(key, &F::read, LookupPurpose::Other)
     }
 
-    /// The same by reads that do not wait.
+    /// Looks up a key like `get`, but uses the non-blocking `read` callback.
     ///
     /// # Errors
-    /// Also at the first read that would.
+    /// Fails as soon as a read would block, or if a file can't be read or is corrupt.
     pub fn try_get(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
         self.find(key, read, LookupPurpose::Other)
     }
 
-    /// The same for a client's get, which offers the rows that it reads to the cache.
+    /// Looks up a key for a client's get with non-blocking reads, and offers the rows that it reads to the row cache.
     ///
     /// # Errors
-    /// As [`FileTree::try_get`].
+    /// Fails in the same cases as [`FileTree::try_get`].
     pub fn try_get_caching(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
         self.find(key, read, LookupPurpose::Get)
     }
 
-    /// As [`FileTree::scan_in_turn`], by reads that do not wait.
+    /// Scans a span like [`FileTree::scan_in_turn`], but uses the non-blocking `read` callback.
     ///
     /// # Errors
-    /// Also at the first read that would.
+    /// Fails as soon as a read would block, or if a file can't be read or is corrupt.
     pub fn try_scan(&self, span: &Span<'_>, read: ReadExtent<'_, F, NotRead>) -> Result<Scanned, NotRead> {
         self.merge(span, read, true)
     }
 
-    /// Reads all sections that a lookup in a turn needs.
+    /// Prefetches all file sections that the event loop needs to perform `lookup`.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn fetch(&self, lookup: &Lookup, read: ReadExtent<'_, F, StoreError>) -> Result<(), StoreError> {
         match lookup {
             Lookup::Key(key) => self.find(key, read, LookupPurpose::Fetch).map(drop),
@@ -203,7 +209,8 @@ impl<F: OpenFile> FileTree<F> {
     ) -> Result<Option<Bytes>, E> {
         let mut has_read = false;
         for file in self.files.iter().rev().filter(|file| file.index.may_contain(key)) {
-            // A fetch skips the cache, since a row may be evicted before the turn repeats the lookup.
+            // A prefetch bypasses the row cache, since the row could be evicted before the event loop repeats the
+            // lookup.
             let cached = if purpose == LookupPurpose::Fetch { None } else { file.file.cached_row(key)? };
             let row = if let Some(row) = cached {
                 point!(TombstoneCached if matches!(row, Some(None)));
@@ -218,7 +225,7 @@ impl<F: OpenFile> FileTree<F> {
                 row
             };
 
-            // A tombstone ends the search too: it hides the values in older files.
+            // A tombstone also ends the search, because it shadows the values in older files.
             if let Some(value) = row {
                 return Ok(value);
             }
@@ -236,19 +243,21 @@ impl<F: OpenFile> FileTree<F> {
         }
     }
 
-    /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the
-    /// record after which it has read [`TURN_READ_BYTES_MAX`].
+    /// Returns the first records of a span, with a bounded amount of work so that it can run on the event loop.
+    /// Tombstones are included and count towards the span's limits. The scan also stops after the record at which it
+    /// has read [`TURN_READ_BYTES_MAX`] bytes.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn scan_in_turn(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
         self.merge(span, &F::read, true)
     }
 
-    /// The first records of a span. The call passes any number of deleted keys, so no turn may make it.
+    /// Returns the first live records of a span. This may skip any number of tombstones, so it must not be called on
+    /// the event loop.
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn scan(&self, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(self
             .merge(span, &F::read, false)?
@@ -258,12 +267,12 @@ impl<F: OpenFile> FileTree<F> {
             .collect())
     }
 
-    /// Up to `count_max` records with keys at or after `from`, as [`FileTree::scan`] reads them.
+    /// Returns up to `count_max` live records with keys at or after `from`, using [`FileTree::scan`].
     ///
     /// # Errors
-    /// If a file can't be read or has changed.
+    /// Fails if a file can't be read or is corrupt.
     pub fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        // Every key begins with a letter.
+        // Every record key starts with a letter, so this upper bound includes all keys.
         self.scan(&Span {
             from,
             to: &[u8::MAX],
@@ -286,8 +295,8 @@ impl<F: OpenFile> FileTree<F> {
         let mut bytes = 0;
 
         loop {
-            // The bound on bytes read ends a scan only once it has a record, because its caller goes on behind the last
-            // key.
+            // The read limit only stops a scan that has found at least one record, because the caller resumes after the
+            // last key returned.
             found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
             let has_read_enough = is_in_turn && found.read_bytes >= TURN_READ_BYTES_MAX && !found.records.is_empty();
             found.has_more = has_read_enough || span.is_full(found.records.len(), bytes);
@@ -296,12 +305,12 @@ impl<F: OpenFile> FileTree<F> {
             }
 
             let heads = cursors.iter().enumerate().filter_map(|(position, cursor)| Some((position, cursor.key()?)));
-            // Of equal keys the later one wins, which is that of the newer file.
+            // If keys are equal, the later cursor wins, since it belongs to the newer file.
             let stays = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
             let first = heads.reduce(|first, later| if stays(first.1, later.1) { first } else { later });
             let Some((newest, _)) = first else { break };
 
-            // The cursors of older files pass the key too, because the newest record hides theirs.
+            // Advance the cursors of older files past this key too, because the newest record shadows theirs.
             let (key, value) = cursors[newest].record()?;
             for cursor in &mut cursors[..=newest] {
                 if cursor.key() == Some(&key) {
@@ -309,13 +318,13 @@ impl<F: OpenFile> FileTree<F> {
                 }
             }
 
-            // Outside a turn there is time to check that a lookup would find the key.
+            // Off the event loop, there is time to verify that a point lookup would also find the key.
             if !is_in_turn && !self.files[newest].index.may_contain(&key) {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())).into());
             }
 
-            // In a turn tombstones are returned and count for the bounds, so that a long run of deleted keys can't hold
-            // up the node.
+            // On the event loop, tombstones are returned and count towards the limits, so that a long run of deleted
+            // keys can't stall the node.
             if value.is_some() || is_in_turn {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
                 found.records.push((key, value));

@@ -1,4 +1,4 @@
-//! Makes the index of a file from its blocks, within the memory of a plan.
+//! Builds the index of a checkpoint file from its blocks, within the memory budget of an `IndexPlan`.
 
 use std::ops::Range;
 
@@ -13,25 +13,29 @@ use crate::{
     storage::file_tree::section::Section,
 };
 
-/// Bits of a base's filter for each key, where memory allows it. With [`HASHES_MAX`] that gives 0.4 % false positives.
+/// Bloom filter bits per key for a base file, if the memory budget allows. With [`HASHES_MAX`] hashes, the false
+/// positive rate is 0.4%.
 const BASE_BITS_PER_KEY: u64 = 12;
-/// The same for a delta, with 0.1 %. Most lookups pass all deltas, so their false positives add up.
+/// Bloom filter bits per key for a delta file, giving a false positive rate of 0.1%. It is lower than for a base file
+/// because most lookups check every delta, so their false positives add up.
 const DELTA_BITS_PER_KEY: u64 = 16;
-/// Most bytes of records in compressed blocks that share a section. A raw block has about as many.
+/// Maximum uncompressed size in bytes of a section that combines several compressed blocks. This is about the size of
+/// one uncompressed block.
 const SHARED_SECTION_BYTES: usize = 64 * 1024;
 
-/// An index that is being made.
+/// Builds a `FileIndex` incrementally from the blocks of a checkpoint file.
 pub(crate) struct IndexBuilder {
     index: FileIndex,
     section_bytes: usize,
-    /// The memory that the sections of the whole file may take.
+    /// The memory budget for the section entries of the whole file, in bytes.
     sections_bytes_max: u64,
-    /// The last key of the sections so far.
+    /// The last key of the most recently added section.
     last_key: Vec<u8>,
 }
 
 impl IndexBuilder {
-    /// Begins the index of a file with these states, of this size and with so many records.
+    /// Creates a builder for a file of `file_bytes` bytes and `records` records that holds the state at log index
+    /// `state`. `based_on` is the log index that a delta file builds on, or `None` for a base file.
     pub(crate) fn new(
         plan: IndexPlan,
         based_on: Option<LogIndex>,
@@ -39,16 +43,17 @@ impl IndexBuilder {
         file_bytes: u64,
         records: u64,
     ) -> Self {
-        // No index needs more than its file has, whatever number of records a footer claims.
+        // An index never needs to be larger than its file, no matter how many records the footer claims.
         let bytes_max = mul_div(file_bytes, plan.bytes_per_mib, 1 << 20).min(file_bytes);
 
-        // A lookup reads from every file whose filter passes it, so the filter comes first, above all in a delta.
+        // A lookup reads from every file whose Bloom filter matches, so the filter gets priority in the budget,
+        // especially for a delta.
         let bits = match based_on {
             None => records.saturating_mul(BASE_BITS_PER_KEY).min(mul_div(bytes_max, 2 * 8, 3)),
             Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(mul_div(bytes_max, 9 * 8, 10)),
         };
-        // The best number of hashes is ln 2, about two thirds, times the bits for each key. If that gives none, the
-        // file gets no filter and its sections get the memory.
+        // The optimal number of hashes is ln 2 (about two thirds) times the bits per key. If that rounds down to zero,
+        // the file gets no filter, and the memory goes to the sections instead.
         let hashes = mul_div(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
         let size = usize::try_from(bits).ok().filter(|_| hashes > 0);
         let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
@@ -68,17 +73,18 @@ impl IndexBuilder {
         Self { index, section_bytes: plan.section_bytes, sections_bytes_max, last_key: Vec::new() }
     }
 
-    /// Adds the payload of the next raw block, which begins at this offset of the file.
+    /// Indexes the next uncompressed block, whose payload starts at file offset `offset`.
     pub(crate) fn block(&mut self, offset: u64, payload: &Bytes) -> Result<(), CodecError> {
         let block = Section::new(payload.clone());
-        // The section that is still open: its first and its last key, and its beginning.
+        // The section being built: its first key, its last key, and its start offset in the payload.
         let mut open: Option<(&[u8], &[u8], usize)> = None;
         for record in block.records() {
             let record = record?;
             let key = block.key(&record);
             self.add_to_filter(key);
 
-            // A full section ends before this record only if the memory allows another section. Otherwise it grows on.
+            // Close a full section before this record only if the budget allows another section. Otherwise the section
+            // keeps growing.
             if let Some((first, last, begin)) = open
                 && record.whole.end - begin > self.section_bytes
                 && self.fits_budget(offset + record.whole.start as u64, self.bound(first, last).len())
@@ -95,7 +101,8 @@ impl IndexBuilder {
         Ok(())
     }
 
-    /// Adds the records of the next compressed block, which takes these bytes of the file with its head.
+    /// Indexes the decompressed records of the next compressed block. `extent` is the block's byte range in the file,
+    /// including its header.
     pub(crate) fn compressed_block(&mut self, extent: Range<u64>, records: &Bytes) -> Result<(), CodecError> {
         let block = Section::new(records.clone());
         let mut keys: Option<(&[u8], &[u8])> = None;
@@ -106,11 +113,12 @@ impl IndexBuilder {
         }
         let (first, last) = keys.ok_or(CodecError("a block with records"))?;
 
-        // Raw sections get their zero in this list only when a compressed one follows, or at the end.
+        // The zero entries for uncompressed sections are added lazily, when a compressed section follows or in
+        // `finish`.
         self.index.decompressed.resize(self.index.places.len(), 0);
 
-        // A compressed block can't be read in parts. If memory is short, it joins the section before it, provided that
-        // one is compressed too.
+        // A compressed block can't be read partially. If the budget is tight, append it to the previous section,
+        // provided that section is also compressed.
         let before = self.index.decompressed.last().map_or(0, |bytes| *bytes as usize);
         let can_share = before > 0 && before + records.len() <= SHARED_SECTION_BYTES;
         if can_share && !self.fits_budget(extent.start, self.bound(first, last).len()) {
@@ -122,7 +130,7 @@ impl IndexBuilder {
         Ok(())
     }
 
-    /// Lets the last section end with a further compressed block.
+    /// Appends a compressed block that ends at file offset `end` to the last section.
     fn extend_last_section(&mut self, end: u64, records: &[u8], last_key: &[u8]) -> Result<(), CodecError> {
         point!(CompressedBlocksShareASection);
         let number = self.index.places.len() - 1;
@@ -143,16 +151,17 @@ impl IndexBuilder {
         }
     }
 
-    /// Whether the file up to this offset has earned the memory for two more sections with a bound of so many bytes.
+    /// Returns whether two more sections with bounds of `key_bytes` bytes would fit in the memory budget, prorated to
+    /// the part of the file before `offset`.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
         let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
         needed <= mul_div(self.sections_bytes_max, offset, self.index.file_bytes)
     }
 
-    /// The bound of the next section, which has these keys.
+    /// Returns the lower bound to store for the next section, given its first and last keys.
     fn bound<'a>(&self, first: &'a [u8], last: &[u8]) -> &'a [u8] {
-        // One byte more than the prefix shared with the key before is the shortest bound above that key. A section with
-        // one record keeps its whole key, so that lookups and scans know the key without a read.
+        // The shortest bound above the previous key is the shared prefix plus one byte. A single-record section keeps
+        // its full key, so that lookups and scans can get the key without a read.
         let shared = first.iter().zip(&self.last_key).take_while(|(ours, theirs)| ours == theirs).count();
         first.get(..=shared).filter(|_| first != last).unwrap_or(first)
     }

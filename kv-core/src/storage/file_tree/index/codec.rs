@@ -1,13 +1,13 @@
-//! The bytes of an index.
+//! The serialized form of a file index.
 //!
-//! | part | bytes |
+//! | part | contents (size in bytes) |
 //! |---|---|
-//! | states | that on which the file is based plus one, or 0; its own (varints) |
-//! | file | its size (varint) |
-//! | filter | [`filter_fingerprint`] (8), seed (8), number of hashes (1), count (varint) and words (8 each) |
-//! | bounds | their length (varint), their bytes |
-//! | places | count (varint); for each its extent (8), CRC32 (4) and the end of its bound (4) |
-//! | decompressed sizes | only if a section is compressed: one for each place (4), 0 if it is raw |
+//! | log indexes | the index that the file is based on plus one, or 0 for a base file; the index of the file's own state (varints) |
+//! | file | file size (varint) |
+//! | Bloom filter | [`filter_fingerprint`] (8), seed (8), number of hashes (1), word count (varint), words (8 each) |
+//! | section bounds | total length (varint), concatenated bytes |
+//! | section handles | count (varint); for each, the extent (8), CRC32 (4) and end offset of its bound (4) |
+//! | decompressed sizes | only if any section is compressed: one per section (4), 0 if it is uncompressed |
 
 use fastbloom::BloomFilter;
 
@@ -20,7 +20,8 @@ use crate::{
     storage::file_tree::block::BLOCK_BYTES_MAX,
 };
 
-/// Changes if the library of the filter sets other bits for a hash. Its older filters would then hide keys.
+/// Returns a fingerprint of the Bloom filter implementation. It changes if the library sets different bits for the same
+/// hash, in which case stored filters would give false negatives.
 fn filter_fingerprint() -> u64 {
     let mut filter = BloomFilter::with_num_bits(64 * 37).seed(&0).hashes(HASHES_MAX as u32);
     filter.insert_hash(0x9e37_79b9_7f4a_7c15);
@@ -69,7 +70,7 @@ impl FileIndex {
             Ok(PackedSectionHandle { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
         })?;
 
-        // Lookups slice the bounds at these offsets without a further check.
+        // Validate the offsets here, because lookups slice the bounds with them without checking again.
         let keys_end = places.last().map_or(0, |last| last.key_end as usize);
         if based_on >= Some(state) || keys_end != keys.len() || !places.is_sorted_by_key(|place| place.key_end) {
             return Err(CodecError("states and bounds that follow each other"));
@@ -90,7 +91,7 @@ impl FileIndex {
     }
 }
 
-/// Reads a count and its items, into a vector without spare capacity.
+/// Decodes a count followed by that many items, into a vector with no spare capacity.
 fn list<T>(reader: &mut Reader, item: impl Fn(&mut Reader) -> Result<T, CodecError>) -> Result<Vec<T>, CodecError> {
     let count = reader.count(size_of::<T>())?;
     let mut items = Vec::with_capacity(count);

@@ -1,12 +1,12 @@
-//! The index of one checkpoint file: a Bloom filter of its keys, and the lower bound, place and checksum of each
+//! The index of one checkpoint file: a Bloom filter of its keys, and the lower bound, location and checksum of each
 //! *section*.
 //!
-//! One read fetches a section, which is a part of a raw block, or whole compressed blocks. Its bound is the shortest
-//! prefix of its first key that is above all keys before it, so long keys cost little. A section with one record keeps
-//! its whole key. The index is made while the file is read and verified.
+//! A section is the unit of a single read: either part of an uncompressed block, or one or more whole compressed
+//! blocks. Its bound is the shortest prefix of its first key that sorts after all preceding keys, so long keys take
+//! little memory. A single-record section keeps its full key. The index is built while the file is read and verified.
 //!
-//! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. The exception
-//! is one section for about 64 KiB of records, which it always has.
+//! Invariant: an index stays within the memory budget of its [`IndexPlan`], by using a smaller filter and larger
+//! sections if necessary. The exception is that it always has one section per roughly 64 KiB of records.
 
 mod builder;
 mod codec;
@@ -19,51 +19,54 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(crate) use self::builder::IndexBuilder;
 use crate::model::{codec::CodecError, types::LogIndex};
 
-/// Most bytes of a raw section with several records, where memory allows it.
+/// Maximum size in bytes of an uncompressed file section that holds several records, if the index's memory budget
+/// allows.
 pub const SECTION_BYTES: usize = 4 * 1024;
-/// A place has so many bits for its offset, which limits a file to 1 TiB.
+/// Number of bits for the file offset in a `PackedSectionHandle`. This limits a file to 1 TiB.
 const OFFSET_BITS: u32 = 40;
-/// Most bits that a key sets.
+/// Maximum number of hash functions in a Bloom filter, that is, bits set per key.
 const HASHES_MAX: u64 = 6;
 
-/// How to make the index of a file.
+/// The memory budget and other parameters for building a checkpoint file's index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexPlan {
-    /// Most bytes of memory for each MiB of the file.
+    /// The index's memory budget, in bytes per MiB of file size.
     pub bytes_per_mib: u64,
-    /// [`SECTION_BYTES`], or fewer in simulations.
+    /// The target size of a file section in bytes. This is [`SECTION_BYTES`], or less in simulations.
     pub section_bytes: usize,
-    /// The seed of the filter's hashes.
+    /// The seed with which keys are hashed for the Bloom filter.
     pub seed: u64,
 }
 
-/// The index of a file.
+/// The in-memory index of a checkpoint file: a Bloom filter, and a sparse key index of the file's sections.
 #[derive(Debug)]
 pub struct FileIndex {
-    /// The log index of the state that the file is based on; `None` for a base.
+    /// The log index of the state that this delta file builds on, or `None` for a base file.
     pub(super) based_on: Option<LogIndex>,
-    /// The log index of the state that it leads to.
+    /// The log index of the state that results from applying this file.
     pub(super) state: LogIndex,
     file_bytes: u64,
     seed: u64,
     filter: Option<BloomFilter>,
-    /// The bounds of all sections, one after the other.
+    /// The lower-bound keys of all sections, concatenated.
     keys: Vec<u8>,
     places: Vec<PackedSectionHandle>,
-    /// The decompressed size of each section, 0 for a raw one. Empty if all are raw.
+    /// The decompressed size of each section in bytes, or 0 for an uncompressed section. Empty if no section is
+    /// compressed.
     decompressed: Vec<u32>,
-    /// Of the filter, the keys and the places.
+    /// Checksum of the Bloom filter and of the sections' bounds, locations and sizes, used to detect memory corruption.
     checksum: u64,
 }
 
-/// A [`SectionHandle`] in 16 bytes.
+/// A [`SectionHandle`] packed into 16 bytes.
 #[derive(Clone, Copy, Debug)]
 struct PackedSectionHandle {
-    /// From the lowest bit on: the offset, whether the section has one record, its length less one.
+    /// Bit fields, starting from the least significant bit: the section's file offset, a single-record flag, and the
+    /// section's length minus one.
     extent: u64,
-    /// Of its records, after decompression.
+    /// The CRC32 of the section's records, after decompression.
     crc: u32,
-    /// The end of its bound in [`FileIndex::keys`], where that of the next section begins.
+    /// The offset in [`FileIndex::keys`] at which this section's bound ends and the next section's bound starts.
     key_end: u32,
 }
 
@@ -72,31 +75,31 @@ impl PackedSectionHandle {
         let key_end = u32::try_from(key_end).ok().filter(|_| extent.start >> OFFSET_BITS == 0);
         let key_end = key_end.ok_or(CodecError("a file of at most 1 TiB, with at most 4 GiB of bounds"))?;
 
-        // A block has at most 8 MiB, so the length fits into the 23 bits that are left.
+        // A block is at most 8 MiB, so the length fits in the remaining 23 bits.
         let rest = (extent.end - extent.start - 1) << 1 | u64::from(is_single);
         Ok(Self { extent: extent.start | rest << OFFSET_BITS, crc, key_end })
     }
 }
 
-/// The place of a section in its file.
+/// The location and checksum of a section in a checkpoint file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SectionHandle {
     pub(super) offset: u64,
     pub(super) bytes: u32,
     pub(super) crc: u32,
     number: usize,
-    /// Whether it has one record only. The index then knows all its keys.
+    /// Whether the section contains exactly one record, in which case the index holds its full key.
     pub(super) is_single: bool,
 }
 
 impl FileIndex {
-    /// The size of the file.
+    /// Returns the size of the indexed file on disk, in bytes.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
     }
 
-    /// The size that the file would have without compression.
+    /// Returns the size in bytes that the indexed file would have without compression.
     #[must_use]
     pub fn logical_bytes(&self) -> u64 {
         let places = (0..self.decompressed.len()).map(|number| self.place(number));
@@ -104,30 +107,30 @@ impl FileIndex {
         self.file_bytes.saturating_add(saved_bytes)
     }
 
-    /// The size of all compressed sections after decompression.
+    /// Returns the total decompressed size of the file's compressed sections, in bytes.
     #[must_use]
     pub fn decompressed_bytes(&self) -> u64 {
         self.decompressed.iter().copied().map(u64::from).sum()
     }
 
-    /// The memory that the index takes.
+    /// Returns the memory used by the index, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         size_of::<Self>() as u64 + self.filter_bytes() + self.sections_bytes()
     }
 
-    /// The part of it that the filter takes.
+    /// Returns the memory used by the index's Bloom filter, in bytes.
     #[must_use]
     pub fn filter_bytes(&self) -> u64 {
         self.filter.as_ref().map_or(0, |filter| filter.num_bits() as u64 / 8)
     }
 
-    /// Whether the index takes more memory than a plan gives to its file.
+    /// Returns whether the index uses more memory than `plan` allows for a file of this size.
     pub(crate) fn exceeds(&self, plan: IndexPlan) -> bool {
         self.filter_bytes() + self.sections_bytes() > mul_div(self.file_bytes, plan.bytes_per_mib, 1 << 20)
     }
 
-    /// Whether the filter and the keys are as they were made.
+    /// Returns whether the index still matches its checksum, that is, it has not been corrupted in memory.
     pub(super) fn is_intact(&self) -> bool {
         self.compute_checksum() == self.checksum
     }
@@ -150,12 +153,12 @@ impl FileIndex {
         SectionHandle { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
     }
 
-    /// The size of a section's records.
+    /// Returns the uncompressed size of a section's records, in bytes.
     pub(super) fn record_bytes(&self, place: SectionHandle) -> u32 {
         self.decompressed.get(place.number).map_or(place.bytes, |decompressed| place.bytes.max(*decompressed))
     }
 
-    /// The key of a section with one record.
+    /// Returns the key of a single-record section. Panics for any other section.
     pub(super) fn first_key(&self, place: SectionHandle) -> &[u8] {
         assert!(place.is_single, "other sections keep only a prefix of their first key");
         self.bound(place.number)
@@ -166,7 +169,7 @@ impl FileIndex {
         &self.keys[begin as usize..self.places[number].key_end as usize]
     }
 
-    /// The number of sections from the first on whose bounds fulfil a condition.
+    /// Returns the number of leading sections whose lower bound satisfies `holds`, using binary search.
     fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> usize {
         let (mut low, mut high) = (0, self.places.len());
         while low < high {
@@ -176,34 +179,36 @@ impl FileIndex {
         low
     }
 
-    /// False if the file certainly lacks the key.
+    /// Checks the Bloom filter, and returns `false` if the file definitely does not contain the key.
     pub(super) fn may_contain(&self, key: &[u8]) -> bool {
         self.filter.as_ref().is_none_or(|filter| filter.contains_hash(xxh3_64_with_seed(key, self.seed)))
     }
 
-    /// The only section that may have the key; `None` if the file certainly lacks it.
+    /// Returns the number of the only section that may contain the key, or `None` if the Bloom filter or the section
+    /// bounds rule the key out.
     pub(super) fn section_for(&self, key: &[u8]) -> Option<usize> {
         if self.may_contain(key) { self.section_by_bounds(key) } else { None }
     }
 
-    /// The same without asking the filter.
+    /// Returns the number of the only section that may contain the key, based on the section bounds alone. Unlike
+    /// `section_for`, this does not check the Bloom filter.
     pub(super) fn section_by_bounds(&self, key: &[u8]) -> Option<usize> {
-        // The key can only be in the last section whose bound is not above it. If that section has one record, the
-        // index alone tells whether it is this key.
+        // The key can only be in the last section whose bound is at or below it. If that section has a single record,
+        // the index alone shows whether the key matches.
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;
         let place = self.place(number);
         (!place.is_single || self.first_key(place) == key).then_some(number)
     }
 
-    /// The sections that may have keys from `from` on and below `to`.
+    /// Returns the numbers of the sections that may contain keys in the range `from..to`.
     pub(super) fn sections_within(&self, from: &[u8], to: &[u8]) -> Range<usize> {
-        // The range begins one section early, with the one into which `from` falls.
+        // Start one section early, with the section that `from` falls into.
         let first = self.count_while(|bound| bound <= from).saturating_sub(1);
         first..self.count_while(|bound| bound < to)
     }
 }
 
-/// `whole * numerator / denominator`, without overflow.
+/// Computes `whole * numerator / denominator` without intermediate overflow, saturating at `u64::MAX`.
 fn mul_div(whole: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(whole) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
 }
