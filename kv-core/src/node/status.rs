@@ -1,4 +1,4 @@
-//! What the shell, the simulator and tests read of a node between two turns.
+//! Accessors that the server, the simulator and tests use to inspect a node between event loop turns.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -18,85 +18,91 @@ use crate::{
     turn::{AppliedEntry, io::SavedHeadroom, message::SlowReason},
 };
 
-/// A node at the end of a turn.
+/// The status of a node at the end of an event loop turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The node.
+    /// The id of the node that this status describes.
     pub node: NodeId,
-    /// Its replicas, ascending by shard.
+    /// The status of each replica on the node, in ascending shard order.
     pub shards: Vec<ShardStatus>,
-    /// Whether it refuses client writes because little disk is left.
+    /// Whether the node is rejecting client writes because it is low on disk space.
     pub disk_full: bool,
-    /// Whether it takes puts although its disk has no room for a merge of its largest replica, beside the reserve.
+    /// Whether the node is accepting puts even though its free disk space, excluding the reserve, is too small to
+    /// compact its largest replica.
     pub lacks_compaction_headroom: bool,
-    /// Bytes of data for which its disk has room.
+    /// Number of bytes of additional data that the node's disk can hold.
     pub usable_free_bytes: u64,
-    /// Whether its log's disk has been silent for an election timeout.
+    /// Whether the node's WAL disk has been unresponsive for at least an election timeout.
     pub log_stalled: bool,
-    /// The reason for which its partners find it slow, if they do.
+    /// The reason that the node is considered slow compared with its partners (the nodes it shares shards with), or
+    /// `None` if it isn't slow.
     pub slow: Option<SlowReason>,
-    /// The median round trip to each partner that has answered for a few seconds, in microseconds.
+    /// The median round trip time in microseconds to each partner node that has been responding for at least a few
+    /// seconds.
     pub round_trips: Vec<(NodeId, u64)>,
-    /// The shards that it leads and that are too large, but whose data a split would not part.
+    /// Oversized shards led by this node whose data a split wouldn't divide.
     pub indivisible: Vec<ShardId>,
-    /// Whether acknowledged async writes are not committed yet.
+    /// Whether any acknowledged async writes are still uncommitted.
     pub has_undecided: bool,
-    /// How many reads its leaders have answered on a lease since the start, with those for followers.
+    /// Number of reads that this node's leaders have served from a lease since startup, including reads on behalf of
+    /// followers.
     pub leased_reads: u64,
-    /// How many writes have waited for checkpoints to make room since the start.
+    /// Number of writes since startup that had to wait for checkpoints to free memory.
     pub delayed_writes: u64,
 }
 
 impl Node {
-    /// The node's number.
+    /// Returns this node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.environment.node
     }
 
-    /// The node's map of the cluster.
+    /// Returns this node's copy of the cluster's shard map.
     #[must_use]
     pub fn map(&self) -> &ShardMap {
         self.environment.map.map()
     }
 
-    /// The table by which the node decides; `None` while authentication is off.
+    /// Returns the user table that this node uses for access control, or `None` if authentication is disabled.
     #[must_use]
     pub fn users(&self) -> Option<&Arc<Users>> {
         self.user_sync.users()
     }
 
-    /// The record of users, as far as a replica of the meta shard here has applied it.
+    /// Returns the user store as applied by the local meta shard replica, or `None` if this node has no such replica.
     #[must_use]
     pub fn user_store(&self) -> Option<&Arc<UserStore>> {
         self.replicas.state(META_SHARD).map(ShardState::user_store)
     }
 
-    /// The standing decisions of administrators, if the node has a replica of the meta shard.
+    /// Returns the cluster policy set by administrators, or `None` if this node has no replica of the meta shard.
     #[must_use]
     pub fn policy(&self) -> Option<&Policy> {
         self.replicas.state(META_SHARD).map(ShardState::policy)
     }
 
-    /// The shards whose preferred leader an operator has chosen, if the node has a replica of the meta shard.
+    /// Returns the shards whose preferred leader was chosen by an operator, or `None` if this node has no replica of
+    /// the meta shard.
     #[must_use]
     pub fn chosen_leaders(&self) -> Option<&BTreeSet<ShardId>> {
         self.replicas.state(META_SHARD).map(ShardState::chosen_leaders)
     }
 
-    /// The settings that change while the cluster runs, as this node knows them.
+    /// Returns this node's view of the cluster settings that can be changed at runtime.
     #[must_use]
     pub fn cluster_settings(&self) -> &SettingSync {
         &self.setting_sync
     }
 
-    /// The last backup and the last restore; `None` unless this node leads the meta shard.
+    /// Returns information about the last backup and the last restore, or `None` if this node isn't the meta shard's
+    /// leader.
     #[must_use]
     pub fn backup_notes(&self) -> Option<BackupNotes> {
         Some(self.replicas.leading(META_SHARD)?.state()?.header().notes)
     }
 
-    /// The node as it stands.
+    /// Returns the current status of the node and its replicas.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let NodeEnvironment { pressure, outbox, settings, .. } = &self.environment;
@@ -116,32 +122,33 @@ impl Node {
         }
     }
 
-    /// The snapshots that it coordinates, and the pins that it keeps.
+    /// Returns statistics about the snapshots that this node coordinates and the pins that it holds.
     #[must_use]
     pub fn snapshot_status(&self) -> SnapshotStatus {
         self.snapshots.status()
     }
 
-    /// One replica as it stands.
+    /// Returns the current status of this node's replica of `shard`, or `None` if it has none.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
         self.replicas.get(shard).map(|replica| self.snapshot_sender.status_of(replica))
     }
 
-    /// The shards that the last turn passed over, ascending. The status of no other has changed, except for the
-    /// followers that a leader has heard.
+    /// Returns the shards that were processed in the last event loop turn, in ascending order. The status of all other
+    /// shards is unchanged, except for which followers a leader considers recently active.
     #[must_use]
     pub fn changed_shards(&self) -> &[ShardId] {
         self.replicas.changed()
     }
 
-    /// Bytes of the changes that its replicas keep for watches.
+    /// Returns the total size in bytes of the change histories that this node's replicas retain for watches.
     #[must_use]
     pub fn history_bytes(&self) -> usize {
         self.replicas.history_bytes()
     }
 
-    /// The failures that the cluster can bear, with the nodes that this one hears, and whose disks answer.
+    /// Returns how many more failures the cluster can tolerate. Only nodes that are connected to this node and whose
+    /// WAL isn't stalled count as live.
     #[must_use]
     pub fn tolerance(&self) -> Tolerance {
         let NodeEnvironment { pressure, settings, .. } = &self.environment;
@@ -153,8 +160,8 @@ impl Node {
         })
     }
 
-    /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can
-    /// change.
+    /// Returns the changes that the cluster is planning to make automatically. Returns `None` unless this node leads
+    /// the meta shard of a cluster that supports such changes.
     #[must_use]
     pub fn planner_status(&self) -> Option<PlannerStatus> {
         self.planning.status(
@@ -166,8 +173,8 @@ impl Node {
         )
     }
 
-    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or
-    /// without.
+    /// Returns whether the last event loop turn left work to apply or send. If so, the caller should run another turn
+    /// soon, even without new inputs.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.replicas.has_unfinished()
@@ -176,64 +183,68 @@ impl Node {
             || !self.loopback.is_empty()
     }
 
-    /// The room that puts leave on the disk, which the next run is to keep too.
+    /// Returns the state of the disk headroom that puts leave free for compactions, so that it can be restored after a
+    /// restart.
     #[must_use]
     pub fn reserved_headroom(&self) -> SavedHeadroom {
         self.environment.pressure.disk.saved_headroom()
     }
 
-    /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its
-    /// leaderships, all writes that were acknowledged early are committed, and it leaves no locks behind.
+    /// Returns whether the node can shut down now, because clients would gain nothing from waiting. That is the case
+    /// when it leads no shards (or no other node will take over leadership), all acknowledged async writes are
+    /// committed, and it would leave no transaction locks behind.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()
             && !self.replicas.iter().any(|replica| replica.needs_leader_transfer() || replica.has_uncommitted_async())
     }
 
-    /// The first of the node's shards whose replica has not applied yet what was committed when the node came back, or
-    /// what was committed an election timeout ago; `None` if all have caught up.
+    /// Returns the first shard whose local replica is lagging, or `None` if all replicas have caught up. A replica lags
+    /// if it hasn't applied everything that was committed when the node rejoined, or everything that was committed an
+    /// election timeout ago.
     #[must_use]
     pub fn lagging_shard(&self) -> Option<ShardId> {
         self.replicas.iter().find(|replica| !replica.has_caught_up()).map(Replica::shard)
     }
 
-    /// Whether writes that were acknowledged early are not committed yet.
+    /// Returns whether any acknowledged async writes are still uncommitted.
     #[must_use]
     pub fn has_undecided(&self) -> bool {
         self.replicas.iter().any(Replica::has_uncommitted_async)
     }
 
-    /// An entry of a shard's log as it stands in memory, for checks from outside.
+    /// Returns an entry from a shard's in-memory Raft log. Intended for external correctness checks.
     #[must_use]
     pub fn entry(&self, shard: ShardId, index: LogIndex) -> Option<LogEntry> {
         self.replicas.get(shard)?.entry(index)
     }
 
-    /// From now on [`Node::take_applied`] tells what is applied.
+    /// Starts recording applied entries, so that they can be retrieved with [`Node::take_applied`].
     pub fn watch_applied(&mut self) {
         self.environment.outbox.applied.watch();
     }
 
-    /// The entries that were applied since the last call; none unless they are watched. They are kept until the caller
-    /// takes them.
+    /// Returns the entries applied since the last call. The result is empty unless `watch_applied` was called. Recorded
+    /// entries stay in memory until they are taken.
     #[must_use]
     pub fn take_applied(&mut self) -> Vec<AppliedEntry> {
         self.environment.outbox.applied.take()
     }
 
-    /// The digest of a replica's whole state at its applied index, from a scan of all its records; `None` while the
-    /// state is not proven. For checks from outside: it takes as long as the state is large.
+    /// Computes the digest of a replica's entire state at its applied index by scanning all of its records. Returns
+    /// `None` if there is no replica or its state isn't verified yet. Intended for external correctness checks, since
+    /// it takes time proportional to the size of the state.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index can't be read.
     pub fn state_digest(&self, shard: ShardId) -> Result<Option<Digest>, StoreError> {
         let Some(replica) = self.replicas.get(shard) else { return Ok(None) };
         let tree = Tree::new(self.environment.store.as_ref(), replica.id());
         replica.state().map(|state| state.digest_of_all(&tree)).transpose()
     }
 
-    /// Damages a replica's state without an entry in its log; false if it has no proven state. For the simulator
-    /// alone.
+    /// Corrupts a replica's state without going through its Raft log. Returns `false` if the replica has no verified
+    /// state. Only for fault injection in the simulator.
     #[doc(hidden)]
     pub fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         self.replicas.corrupt_state(shard, random)

@@ -1,16 +1,17 @@
-//! The three times of a node: the one that the shell tells it, a steady one, and the count of its ticks.
+//! A node's three measures of time: the time supplied by the server or simulator, a steady (monotonic) clock, and a
+//! tick count.
 
 use crate::model::types::Time;
 
-/// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended,
-/// makes no key due.
+/// Maximum amount by which the steady clock advances between two event loop turns, in microseconds. This keeps a clock
+/// jump or a suspended machine from expiring keys early.
 pub const STEADY_STEP_MICROS_MAX: u64 = 1_000_000;
 
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// The time of the present turn, or of the last one. It may jump, and go back.
+    /// The time supplied for the current or most recent event loop turn. It may jump forwards or backwards.
     now: Time,
-    /// The clock by which the times of shards go on: see [`STEADY_STEP_MICROS_MAX`].
+    /// The monotonic clock that drives each shard's time. Its steps are limited to [`STEADY_STEP_MICROS_MAX`].
     steady: Time,
     ticks: u64,
 }
@@ -28,7 +29,8 @@ impl Clock {
         self.steady
     }
 
-    /// Moves to the time of a new turn. Returns the microseconds since the last one; 0 if the clock went back.
+    /// Advances the clocks for a new event loop turn. Returns the microseconds elapsed since the previous turn, or 0 if
+    /// the time went backwards.
     pub(super) fn advance(&mut self, now: Time) -> u64 {
         let elapsed_micros = now.micros_since(self.now);
         self.steady = self.steady.plus_micros(elapsed_micros.min(STEADY_STEP_MICROS_MAX));
@@ -36,7 +38,7 @@ impl Clock {
         elapsed_micros
     }
 
-    /// Counts a tick, and returns the number of ticks since the start.
+    /// Increments the tick count and returns the number of ticks since startup.
     pub(crate) fn tick(&mut self) -> u64 {
         self.ticks += 1;
         self.ticks

@@ -1,8 +1,8 @@
-//! What a node lends to its parts: its identity and settings, its clocks, its map, its key index, and the way to its
-//! log.
+//! The state that a node shares with its components: its identity, settings, clocks, shard map and key index, and
+//! access to its WAL.
 //!
-//! A part that runs a replica or writes to the log borrows a [`Context`], as the replicas do. All others borrow a
-//! [`NodeView`], through which they can change nothing.
+//! Components that run a replica or write to the WAL borrow a [`Context`], as the replicas themselves do. All other
+//! components borrow a read-only [`NodeView`].
 
 pub(super) mod clock;
 pub(super) mod refusal;
@@ -21,10 +21,11 @@ use crate::{
     turn::{Context, Outbox, PeerHealth, TurnBudget, UniqueNumbers, WritePressure, io::Output, settings::Settings},
 };
 
-/// Bytes on a disk for a byte of data: checkpoint files with their obsolete records, and a merge of them.
+/// Disk space needed per byte of data. It covers the checkpoint files, including their obsolete records, and the space
+/// to compact them.
 const DISK_BYTES_PER_BYTE: u64 = 2;
 
-/// The owner of all that a [`Context`] refers to.
+/// Owns the node-wide state that a [`Context`] borrows.
 pub(super) struct NodeEnvironment {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterId,
@@ -63,12 +64,12 @@ impl NodeEnvironment {
         NodeView { node: self.node, settings: &self.settings, map: &self.map }
     }
 
-    /// Begins a turn at this time, with so many bytes in all memtables.
+    /// Starts an event loop turn at time `now`. `tables_bytes` is the total size of all memtables.
     #[inline]
     pub(super) fn begin_turn(&mut self, now: Time, tables_bytes: usize, replicas: usize) {
         let elapsed_micros = self.clock.advance(now);
-        // A long gap between two turns counts as a pause, and ends all leases. Shorter gaps are counted in full by the
-        // steady clock, so a lease can go by it.
+        // A long gap between two turns is treated as a process pause, and invalidates all leases. The steady clock
+        // counts shorter gaps in full, so leases can safely rely on it.
         if elapsed_micros > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
             self.outbox.rounds.record_pause(self.clock.steady());
         }
@@ -76,9 +77,10 @@ impl NodeEnvironment {
         self.pressure.begin_turn(tables_bytes, replicas, &self.settings);
     }
 
-    /// Bytes of data for which the disk has room above its reserve.
+    /// Returns the number of bytes of additional data that the disk can hold without using its reserve.
     pub(super) fn usable_free_bytes(&self) -> u64 {
-        // The divisor allows for merges already, so the room that puts leave for one is not taken off twice.
+        // The divisor already accounts for compactions, so take the minimum rather than subtracting the compaction
+        // headroom a second time.
         let disk = &self.pressure.disk;
         let above_reserve = disk.free_bytes().saturating_sub(self.settings.disk_reserve_bytes);
         (above_reserve / DISK_BYTES_PER_BYTE).min(disk.bytes_for_puts(&self.settings))

@@ -1,4 +1,5 @@
-//! The refusal of a message that no honest peer sends. The shell counts refusals by their reason.
+//! Reports the rejection of a message that a well-behaved peer would never send. The server counts these rejections by
+//! reason.
 
 use crate::{
     model::types::{NodeId, ShardId},

@@ -1,4 +1,4 @@
-//! What every part of a node may read.
+//! Read-only node state that is available to all of a node's components.
 
 use crate::{
     model::{
@@ -9,7 +9,7 @@ use crate::{
     turn::{Context, settings::Settings},
 };
 
-/// The node's number, its settings and its map.
+/// A read-only view of a node's id, settings and shard map.
 #[derive(Clone, Copy)]
 pub(crate) struct NodeView<'a> {
     pub(crate) node: NodeId,
@@ -26,17 +26,17 @@ impl<'a> NodeView<'a> {
         &self.map.map().members
     }
 
-    /// The level of the cluster.
+    /// Returns the cluster's feature level.
     pub(crate) fn level(self) -> Level {
         self.members().level
     }
 
-    /// The nodes on the map.
+    /// Returns the ids of all nodes in the shard map.
     pub(crate) fn nodes(self) -> impl Iterator<Item = NodeId> + 'a {
         self.map.map().nodes.iter().map(|known| known.node)
     }
 
-    /// The same without this node.
+    /// Returns the ids of all nodes in the shard map except this node.
     pub(crate) fn peers(self) -> impl Iterator<Item = NodeId> + 'a {
         self.nodes().filter(move |node| *node != self.node)
     }

@@ -1,7 +1,7 @@
-//! Keeps all replicas together within the bounds of their node, and has their files read again now and then.
+//! Enforces node-wide memory limits across all replicas, and periodically scrubs their files.
 //!
-//! A shard bounds its own log, history and sessions, but a node has many shards. When the sum is too large, the shards
-//! that hold the most give up some of it.
+//! Each shard limits its own Raft log, watch history and sessions, but a node has many shards. When the total is too
+//! large, the shards that use the most are trimmed.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +15,23 @@ use crate::{
     turn::{Context, disk_space::DiskSpace, io::Output, settings::Settings},
 };
 
-/// A slice of the scrub is read so often: at most 1 MiB, or some hundred records.
+/// Number of ticks between scrub steps. Each step reads at most 1 MiB, or a few hundred records.
 const SCRUB_TICKS: u64 = 20;
-/// Most memory of sessions that leaders free at once, unless one shard has more to give. It bounds the work of a turn.
+/// Maximum session memory that leaders free in one call, in bytes, which bounds the work in an event loop turn. A
+/// single shard's surplus is never split up, so the limit can be exceeded.
 const TRIMMED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Sessions may use the node's memory budget divided by this number.
+/// Client sessions may use at most the node's memory budget divided by this number.
 const SESSIONS_BUDGET_DIVISOR: usize = 4;
 
-/// The scrub's position, and the state that trimming of histories and sessions needs.
+/// State for a node's background maintenance: scrubbing, and trimming watch histories and sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Maintenance {
-    /// The shard whose replica was scrubbed last.
+    /// The shard whose replica was scrubbed most recently.
     scrubbed: ShardId,
     ticks_since_scrub: u64,
-    /// Whether entries were applied since the histories were last held to their bound.
+    /// Whether any entries were applied since the watch histories were last checked against their size limit.
     has_applied: bool,
-    /// The node's memory budget, from [`Input::MemoryBudget`](crate::turn::io::Input::MemoryBudget).
+    /// The node's memory budget in bytes, as set by [`Input::MemoryBudget`](crate::turn::io::Input::MemoryBudget).
     budget_bytes: Option<usize>,
 }
 
@@ -39,14 +40,15 @@ impl Maintenance {
         self.budget_bytes = Some(bytes);
     }
 
-    /// Returns the memory limit for all sessions of the node: a quarter of its budget, and at most 256 MiB.
+    /// Returns the memory limit in bytes for all client sessions on the node: a quarter of the node's memory budget,
+    /// and at most 256 MiB.
     pub(crate) fn sessions_memory_max(&self, settings: &Settings) -> usize {
         let share = self.budget_bytes.map_or(usize::MAX, |bytes| bytes / SESSIONS_BUDGET_DIVISOR);
         share.min(settings.node_sessions_bytes_max())
     }
 
-    /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't
-    /// notice.
+    /// Advances the background scrub. Called on every tick, it periodically schedules a reread of one slice of the next
+    /// replica's files and key index, slowly enough that clients don't notice.
     pub(crate) fn scrub(&mut self, replicas: &Replicas, disk: &DiskSpace, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
@@ -66,18 +68,19 @@ impl Maintenance {
         }
     }
 
-    /// A turn has applied entries.
+    /// Records that entries were applied in this event loop turn, so the watch histories may have grown.
     pub(crate) fn record_applied(&mut self) {
         self.has_applied = true;
     }
 
-    /// Past the node's bound, the shards with the longest histories forget their oldest changes.
+    /// Evicts the oldest changes from the largest watch histories if the total exceeds the node's limit.
     pub(crate) fn trim_histories(&mut self, replicas: &mut Replicas, settings: &Settings) {
         let mut left = settings.watch_history_bytes;
         if !std::mem::take(&mut self.has_applied) || replicas.history_bytes() <= left {
             return;
         }
-        // Histories below an even share stay whole, and leave the rest of their share to the others.
+        // Histories smaller than an equal share are kept whole, and the unused part of their share goes to the larger
+        // ones.
         let mut sizes: Vec<_> = replicas.iter().map(Replica::history_bytes).collect();
         sizes.sort_unstable_by(|a, b| b.cmp(a));
         while let Some(bytes) = sizes.last().copied().filter(|bytes| *bytes <= left / sizes.len()) {
@@ -90,10 +93,11 @@ impl Maintenance {
     }
 }
 
-/// Past the node's bound of kept entries, of which it has `total` bytes, the shards with the most of them give up what
-/// is behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
+/// Truncates the largest Raft logs up to their checkpoints if the node retains more than `bound` bytes of entries.
+/// `total` is the current size. Returns the size after truncation. Any remaining excess can only be freed once newer
+/// checkpoint marks are confirmed.
 ///
-/// Entries that receivers of snapshots need go last.
+/// Entries that snapshot receivers still need are discarded last.
 pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas, cx: &mut Context<'_>) -> usize {
     if total <= bound {
         return total;
@@ -101,12 +105,12 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
 
     let mut sizes: Vec<_> = replicas.iter().map(|replica| (replica.log_bytes(), replica.shard())).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
-    // Each shard that gives up log may make a checkpoint. That is not worth it for the small shards, which together hold
-    // at most a quarter of the bound.
+    // Truncating a shard's log may trigger a checkpoint. That isn't worthwhile for the small shards, which together
+    // hold at most a quarter of the limit.
     let large = sizes.partition_point(|(bytes, _)| *bytes > bound / 4 / sizes.len());
 
-    // First the large shards give up the log that nobody needs. If that is not enough, all shards also give up the log
-    // that receivers of snapshots need.
+    // First, the large shards discard entries that nobody needs. If that isn't enough, all shards also discard the
+    // entries that snapshot receivers need.
     for (attempt, (_, shard)) in sizes[..large].iter().chain(&sizes).enumerate() {
         if total <= bound {
             break;
@@ -117,7 +121,7 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
             if attempt < large {
                 replica.unpin_log(cx);
             } else {
-                // The node is about to stop its writers, so no checkpoint may be put off.
+                // The node is about to stall writes, so checkpoints can't be deferred.
                 if !replica.is_writing_checkpoint() {
                     replica.request_checkpoint();
                 }
@@ -129,11 +133,13 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
     total
 }
 
-/// Has the shards that this node leads drop their least recently used sessions, if nodes hold too many.
+/// Evicts the least recently used client sessions from the shards that this node leads, if sessions use too much memory
+/// on any node.
 ///
-/// A client that ends closes no session. So once the fullest node would hold three quarters of its bound, leaders trim
-/// their shards to an even share of one half. Sessions spread evenly over shards, as keys do. So a leader scales what
-/// it holds by the number of replicas on the fullest node, and needs no message from it.
+/// Clients don't close their sessions when they exit. Once the fullest node is estimated to reach three quarters of the
+/// limit, each leader therefore trims its shard to an equal share of half the limit. Like keys, sessions are spread
+/// evenly across shards, so a leader can estimate the fullest node's usage without contacting it, by scaling its own
+/// usage to that node's replica count.
 ///
 /// `bound` is the leader's own limit. The command carries the resulting share, so all replicas evict the same sessions
 /// even if their budgets differ.
@@ -143,7 +149,7 @@ pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeVie
     let count = replicas.shards().len();
     let map = view.map.map();
     let is_pressed = |most: usize| own / count.max(1) * most > bound / 4 * 3;
-    // No node has more replicas than the map has shards, so this test saves counting them.
+    // No node has more replicas than the map has shards, so this check usually avoids counting replicas per node.
     if !is_pressed(map.shards.len()) {
         return;
     }
@@ -165,7 +171,7 @@ pub(crate) fn trim_sessions(bound: usize, replicas: &mut Replicas, view: NodeVie
     let mut over: Vec<(usize, ShardId)> = replicas.iter().filter(can_trim).map(surplus).collect();
     over.sort_unstable();
 
-    // The shards with the largest surplus go first. The others follow at a later call.
+    // Trim the shards with the largest surplus first, and leave the rest for a later call.
     let mut trimmed = 0;
     while let Some((surplus, shard)) = over.pop().filter(|(surplus, _)| *surplus > 0 && trimmed < TRIMMED_BYTES_MAX) {
         trimmed += surplus;

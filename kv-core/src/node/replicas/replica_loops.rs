@@ -1,8 +1,8 @@
-//! Loops over the replicas: over all of them at a tick, over those that a turn has touched, and over those that may
-//! have a checkpoint to begin.
+//! Loops over a node's replicas: all of them on a tick, those touched during an event loop turn, and those that may
+//! need to start a checkpoint.
 //!
-//! There may be a thousand replicas, visited twenty times a second, and most of them are quiescent. So a visit of all
-//! is one walk, which touches only replicas for which a pass could do anything.
+//! A node may have a thousand replicas, each visited twenty times a second, and most of them are quiescent. A full
+//! visit is therefore a single scan that only touches replicas with potential work to do.
 
 use super::{Replicas, slots::Slot, sort_and_dedup};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl Replicas {
-    /// A tick for every replica; returns the bytes of all sessions.
+    /// Ticks every replica. Returns the total size in bytes of the client sessions of all replicas.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) -> usize {
         let may_rest = cx.pressure.allows_quiescence();
         let mut sessions_bytes = 0;
@@ -41,7 +41,7 @@ impl Replicas {
                 replica.needs_pass(cx)
             });
 
-            // A replica that has panicked gets a pass too, so that its new status is reported.
+            // A replica that panicked also gets a processing pass, so that its new status is reported.
             if needs_pass != Some(false) {
                 self.touched.push(shard);
             }
@@ -49,8 +49,8 @@ impl Replicas {
         sessions_bytes
     }
 
-    /// Takes a message of raft's in place of a quiescent replica, which knows its peers; false if it is for the replica
-    /// to judge.
+    /// Handles a Raft heartbeat or heartbeat response on behalf of a quiescent replica, without waking it. The
+    /// quiescent state knows the replica's peers. Returns `false` if the replica itself must handle the message.
     #[inline]
     pub(crate) fn handle_quiescent_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
         let Some(quiescence) = self.slots.quiescence(shard) else { return false };
@@ -61,13 +61,13 @@ impl Replicas {
         is_handled
     }
 
-    /// Gives a replica a message of raft's.
+    /// Passes an incoming Raft message to the replica of `shard`.
     #[inline]
     pub(crate) fn step(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage, cx: &mut Context<'_>) {
         let needs_pass = self.run(shard, cx, |replica, cx| {
             replica.step(from, message, cx);
-            // The answer to a heartbeat mostly leaves nothing to do, so heartbeats and their answers get a pass only if
-            // they need one.
+            // Heartbeat traffic usually leaves no work to do, so heartbeats and their responses only trigger a
+            // processing pass if the replica needs one.
             Heartbeat::of(message).is_none() || replica.needs_pass(cx)
         });
         if needs_pass != Some(false) {
@@ -75,7 +75,8 @@ impl Replicas {
         }
     }
 
-    /// A message to a node did not arrive: one of this shard, or any.
+    /// Reports node `to` as unreachable to Raft after a message to it could not be delivered. Notifies only the replica
+    /// of `shard`, or all replicas if `shard` is `None`.
     pub(crate) fn undelivered(&mut self, to: NodeId, shard: Option<ShardId>, cx: &mut Context<'_>) {
         for shard in shard.map_or_else(|| self.shards().to_vec(), |shard| vec![shard]) {
             self.work_on(shard, cx, |replica, _| {
@@ -86,7 +87,7 @@ impl Replicas {
         }
     }
 
-    /// A peer is lost: the replicas that follow it elect another leader at once.
+    /// Handles the loss of a peer. Replicas whose leader was on that peer start electing a new leader immediately.
     pub(crate) fn handle_leader_loss(&mut self, peer: NodeId, cx: &mut Context<'_>) {
         let followers = self.iter().filter(|replica| replica.leader() == Some(peer));
         for shard in followers.map(Replica::shard).collect::<Vec<_>>() {
@@ -94,8 +95,8 @@ impl Replicas {
         }
     }
 
-    /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages
-    /// with snapshots.
+    /// Resumes the replicas that were waiting for the WAL, now that `block` is synced. Calls `send_snapshot` for each
+    /// Raft snapshot message that they produce.
     pub(crate) fn synced(
         &mut self,
         block: BatchNumber,
@@ -110,8 +111,8 @@ impl Replicas {
         }
     }
 
-    /// The pass over all replicas that were touched: each proposes, syncs, applies and answers. `send_snapshot` gets
-    /// raft's messages with snapshots.
+    /// Runs the processing pass over all touched replicas: each one proposes, syncs and applies entries, and responds
+    /// to requests. Calls `send_snapshot` for each Raft snapshot message that they produce.
     pub(crate) fn advance(
         &mut self,
         cx: &mut Context<'_>,
@@ -120,7 +121,7 @@ impl Replicas {
         let mut touched = std::mem::take(&mut self.touched);
         sort_and_dedup(&mut touched);
 
-        // Replicas that have only sent heartbeats leave the list: their status has not changed.
+        // Replicas that only sent heartbeats are removed from the list, because their status didn't change.
         touched.retain(|shard| {
             if let Some(quiescence) = self.slots.quiescence(*shard) {
                 quiescence.heartbeats.send(*shard, cx.outputs);
@@ -149,12 +150,12 @@ impl Replicas {
             true
         });
 
-        // The pass may have touched more replicas, and they must stay on the list.
+        // The pass may have touched more replicas, which must stay on the list.
         touched.append(&mut self.touched);
         self.touched = touched;
     }
 
-    /// In a turn without a tick: has the replicas that were touched begin the checkpoints that are due.
+    /// Starts any checkpoints that are due on the touched replicas. Called in event loop turns without a tick.
     pub(crate) fn checkpoint_touched(&mut self, cx: &mut Context<'_>) {
         sort_and_dedup(&mut self.touched);
         for shard in &self.touched {
@@ -164,14 +165,14 @@ impl Replicas {
         }
     }
 
-    /// In a turn with a tick: has all replicas begin the checkpoints that are due, and lets those without work become
-    /// quiescent. Returns the bytes of the entries that all keep.
+    /// Starts any checkpoints that are due on all replicas, and lets idle replicas become quiescent. Called in event
+    /// loop turns with a tick. Returns the total size in bytes of the Raft log entries that the replicas retain.
     pub(crate) fn checkpoint_all(&mut self, cx: &mut Context<'_>) -> usize {
         let may_rest = cx.pressure.allows_quiescence();
         let mut log_bytes = 0;
         for Slot { shard, quiescence, replica } in self.slots.all() {
-            // A replica stays quiescent until a checkpoint may be due by its age, unless the node's pressure wakes all
-            // of them.
+            // A replica stays quiescent until a time-based checkpoint may be due, unless write pressure on the node
+            // wakes all replicas.
             if let Some(quiescence) = quiescence.as_mut().filter(|_| may_rest)
                 && quiescence.skip_checkpoint_check()
             {

@@ -1,7 +1,8 @@
-//! The replicas of a node in arrays, with what stands in for the quiescent ones beside each other in memory.
+//! Stores a node's replicas in parallel arrays, so that the small structs that stand in for quiescent replicas are
+//! contiguous in memory.
 //!
-//! A replica that is to be changed is woken first. One that is only read may have missed ticks. Of all that is read
-//! only the followers that a leader has heard depend on them.
+//! A quiescent replica is woken before it is mutated. Read-only access doesn't wake it, so it may have missed ticks.
+//! The only readable state that depends on those ticks is which followers a leader considers recently active.
 
 use std::{
     collections::BTreeMap,
@@ -14,15 +15,15 @@ use crate::{
     turn::Context,
 };
 
-/// All of them, ascending by shard.
+/// All replicas of a node, stored in parallel arrays in ascending shard order.
 pub(super) struct Slots {
     shards: Vec<ShardId>,
-    /// Of the quiescent ones.
+    /// For each replica, the state that stands in for it while it is quiescent, or `None` if it is awake.
     quiescences: Vec<Option<Quiescence>>,
     replicas: Vec<Replica>,
 }
 
-/// A replica, and what stands in for it if it is quiescent.
+/// A mutable view of one replica, together with the state that stands in for it while it is quiescent.
 pub(super) struct Slot<'a> {
     pub(super) shard: ShardId,
     pub(super) quiescence: &'a mut Option<Quiescence>,
@@ -35,7 +36,7 @@ impl Slots {
         Self { quiescences: vec![None; shards.len()], shards, replicas }
     }
 
-    /// Adds a replica of a shard that has none here.
+    /// Adds a replica. Panics if this node already has a replica of the same shard.
     pub(super) fn insert(&mut self, replica: Replica) {
         let shard = replica.shard();
         assert!(self.place(shard).is_none(), "a node has at most one replica of a shard");
@@ -45,7 +46,7 @@ impl Slots {
         self.replicas.insert(place, replica);
     }
 
-    /// Removes the replica of a shard.
+    /// Removes and returns the replica of `shard`, if this node has one.
     pub(super) fn remove(&mut self, shard: ShardId) -> Option<Replica> {
         let place = self.place(shard)?;
         self.shards.remove(place);
@@ -56,7 +57,7 @@ impl Slots {
     }
 
     fn place(&self, shard: ShardId) -> Option<usize> {
-        // Where nodes hold all shards, the number is the place.
+        // Fast path: if this node has a replica of every shard, the shard id is the array index.
         let likely = usize::try_from(shard.0).ok().filter(|place| self.shards.get(*place) == Some(&shard));
         likely.or_else(|| self.shards.binary_search(&shard).ok())
     }
@@ -69,7 +70,7 @@ impl Slots {
         &self.replicas
     }
 
-    /// The shards, ascending.
+    /// Returns the ids of the shards with a replica on this node, in ascending order.
     pub(super) fn shards(&self) -> &[ShardId] {
         &self.shards
     }
@@ -79,7 +80,8 @@ impl Slots {
         Some(Slot { shard, quiescence: &mut self.quiescences[place], replica: &mut self.replicas[place] })
     }
 
-    /// The stand-in of a replica, if it is quiescent.
+    /// Returns the state that stands in for the replica of `shard` while it is quiescent, or `None` if the replica is
+    /// awake or doesn't exist.
     pub(super) fn quiescence(&mut self, shard: ShardId) -> Option<&mut Quiescence> {
         let place = self.place(shard)?;
         self.quiescences[place].as_mut()
@@ -102,7 +104,7 @@ impl Slots {
 }
 
 impl<'a> Slot<'a> {
-    /// The replica, awake.
+    /// Returns the replica, waking it first if it is quiescent.
     pub(super) fn awake(self) -> &'a mut Replica {
         if let Some(missed) = self.quiescence.take() {
             self.replica.wake(&missed);
@@ -110,10 +112,11 @@ impl<'a> Slot<'a> {
         self.replica
     }
 
-    /// Runs `work` on the replica, woken if it is quiescent, and adds what its memtables have gained to `tables_bytes`.
+    /// Runs `work` on the replica, waking it first if it is quiescent, and updates `tables_bytes` by the change in its
+    /// memtable size. Returns `None` if the replica panicked.
     ///
-    /// Invariant: a panic in it takes the replica out of service, never the node. raft panics on a state that it holds
-    /// to be impossible, and one group must not take the others down.
+    /// Invariant: a panic in `work` takes only the replica out of service, never the node. raft-rs panics on states
+    /// that it considers impossible, and one Raft group must not take down the others.
     #[inline]
     pub(super) fn run_catching_panics<R>(
         self,
@@ -125,7 +128,7 @@ impl<'a> Slot<'a> {
         let tables_bytes_before = replica.table_bytes();
         let missed = quiescence.take();
 
-        // The wake-up runs inside the guard too, since it steps raft.
+        // Waking the replica steps Raft, so it must also run inside `catch_unwind`.
         let worked = catch_unwind(AssertUnwindSafe(|| {
             if let Some(missed) = &missed {
                 replica.wake(missed);
@@ -143,7 +146,7 @@ impl<'a> Slot<'a> {
             }
         };
 
-        // This counts also after a panic: a replica that is taken out of service has dropped its memtables.
+        // Update the total after a panic too, because a quarantined replica drops its memtables.
         *tables_bytes = *tables_bytes + replica.table_bytes() - tables_bytes_before;
         result
     }

@@ -1,14 +1,14 @@
-//! Sends checkpoints to other replicas, each as a stream of pieces.
+//! Streams checkpoints to other replicas in chunks, called pieces.
 //!
-//! A stream runs only [a few pieces](super::piece_window) ahead of its receiver, so nothing queues here. raft always hears
-//! how a snapshot that it wanted sent has ended, or it would wait for ever.
+//! A stream runs only [a few pieces](super::piece_window) ahead of its receiver, so nothing queues up here. The outcome
+//! of every snapshot that Raft requests is reported back to Raft, which would otherwise wait forever.
 //!
-//! Streams to new replicas share the rate `move_bytes_per_second`: a piece waits for the next tick while the node has
-//! sent more than that. A majority may depend on a voter, so streams to voters have no rate, and places of their own.
-//! Shards that take more than a second [move one at a time](super::large_move). Writes to a shard that moves
-//! [add to the rate](super::write_credit).
+//! Streams to new replicas share the `move_bytes_per_second` rate limit: while the node is over the limit, the next
+//! piece waits for a tick. A quorum may depend on a voter, so streams to voters aren't rate limited and have their own
+//! concurrency slots. Shards that take more than a second to transfer [move one at a time](super::large_move). Writes
+//! to a moving shard [raise the rate limit](super::write_credit).
 //!
-//! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
+//! Invariant: each stream has at most one piece read in flight, no matter how many requests its receiver sends.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -31,19 +31,21 @@ use crate::{
     },
 };
 
-/// Streams out of a node at a time to new replicas, and as many to voters, each of another shard.
-/// A further one is refused, and raft asks again.
+/// Maximum number of concurrent outgoing snapshot streams per node. The limit applies separately to streams to new
+/// replicas and streams to voters, and within each kind a shard can have only one stream. Additional streams are
+/// rejected, and Raft retries them later.
 const STREAMS_MAX: usize = 2;
-/// Ticks without a request of the receiver's after which a stream is given up.
+/// Number of ticks without a request from the receiver after which a snapshot stream is aborted.
 const IDLE_TICKS_MAX: u64 = 400;
 
-/// The streams out of this node, by their numbers.
+/// Manages this node's outgoing snapshot streams, keyed by stream number.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
     streams: BTreeMap<u64, Stream>,
-    /// Bytes that were sent to new replicas and that no tick has paid for yet.
+    /// Number of bytes sent to new replicas that still count against the rate limit. Each tick subtracts one tick's
+    /// allowance.
     rate_debt_bytes: u64,
-    /// Bytes that this tick allows beyond the rate.
+    /// Number of bytes that may be sent in the current tick on top of the rate limit.
     credit_bytes: u64,
     large_move: LargeMoveSlot,
 }
@@ -57,24 +59,24 @@ struct Stream {
     ticks: u64,
     window: PieceWindow,
     is_reading: bool,
-    /// Whether the receiver is a new replica, so that the rate holds.
+    /// Whether the receiver is a new replica of the shard, in which case the stream is rate limited.
     is_new: bool,
     credit: WriteCredit,
     files: Vec<FileDescription>,
-    /// The checkpoint of the newest file of which a piece was sent.
+    /// The checkpoint index of the newest file from which a piece was sent.
     sent_index: Option<LogIndex>,
-    /// Bytes of all files up to the end of the last piece.
+    /// The stream's progress in bytes: the end of the last piece sent, as an offset into all files concatenated.
     sent_bytes: u64,
-    /// The receiver has its pieces, and asks only to keep the stream.
+    /// Whether the receiver has its pieces and is now only sending keepalives while it verifies them.
     is_verifying: bool,
 }
 
-/// The reason for a stream.
+/// Why a checkpoint is being streamed to another node.
 #[derive(Debug)]
 enum StreamReason {
-    /// Raft wants a follower to have a snapshot.
+    /// Raft requested a snapshot for a follower.
     Snapshot { replica: ReplicaId, message: Box<RaftMessage> },
-    /// A replica lost its own checkpoint; one at these indexes is of use to it.
+    /// A replica lost its own checkpoint and requested a replacement whose log index is in this range.
     State(RangeInclusive<LogIndex>),
 }
 
@@ -85,7 +87,7 @@ enum StreamOutcome {
 }
 
 impl SnapshotSender {
-    /// Raft wants a snapshot sent.
+    /// Starts streaming a snapshot to a follower, in response to a Raft snapshot message.
     pub(crate) fn send_snapshot(
         &mut self,
         shard: ShardId,
@@ -102,11 +104,11 @@ impl SnapshotSender {
             self.open(shard, to, StreamReason::Snapshot { replica, message: Box::new(message) }, replicas, cx)
         });
 
-        // raft waits for the end of every snapshot that it has asked for. If no stream could begin, it hears of a
-        // failure and asks again.
+        // Raft waits for the outcome of every snapshot that it requests. If no stream could be opened, report a failure
+        // so that Raft retries.
         replicas.work_on(shard, cx, |own, cx| {
-            // This runs even without a stream, so that the files of a receiver that waits for its next round stay
-            // pinned.
+            // Do this even without a stream, so that the files stay pinned for a receiver that is waiting for its next
+            // transfer round.
             own.retain_log_for(replica, index, cx.settings.stream_ticks_max);
             if !is_begun {
                 own.snapshot_sent(replica, false);
@@ -114,7 +116,7 @@ impl SnapshotSender {
         });
     }
 
-    /// A peer without a readable checkpoint asks for one at these indexes.
+    /// Handles a request from a peer that has no readable checkpoint and needs one whose log index is in `useful`.
     pub(crate) fn handle_state_request(
         &mut self,
         from: NodeId,
@@ -123,7 +125,7 @@ impl SnapshotSender {
         replicas: &mut Replicas,
         cx: &mut Context<'_>,
     ) {
-        // The checkpoint may be begun in this turn, whether the replica was quiescent or not.
+        // Touch the replica so that a checkpoint can start in this turn, even if the replica was quiescent.
         replicas.touch(shard);
         let Some(replica) = replicas.get_mut(shard) else { return };
 
@@ -137,8 +139,8 @@ impl SnapshotSender {
                 point!(StateTooOldToGive);
                 replica.request_checkpoint();
             }
-            // The peer's log does not reach this checkpoint. The leader gives up its log up to there, so that raft has
-            // to send a snapshot.
+            // The peer's Raft log doesn't reach this checkpoint. The leader truncates its own log up to the checkpoint,
+            // which forces Raft to send a snapshot.
             Some(_) if serves && replica.leads() => {
                 point!(StateTooNewToGive);
                 replicas.run(shard, cx, |replica, cx| {
@@ -150,7 +152,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Has the checkpoint thread choose a checkpoint for a new stream; false if there is no room for one.
+    /// Opens a new stream and requests that the checkpoint thread choose a checkpoint for it. Returns `false` if a
+    /// concurrency limit doesn't allow the stream, or the replica doesn't exist.
     fn open(
         &mut self,
         shard: ShardId,
@@ -161,8 +164,8 @@ impl SnapshotSender {
     ) -> bool {
         debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
 
-        // New replicas and voters have separate places, so that moves never keep a voter waiting that a majority may
-        // need. A shard that takes more than a second at the rate of moves must also wait for other long moves.
+        // New replicas and voters have separate slots, so that moves never delay a voter that may be needed for a
+        // quorum. A shard that takes more than a second at the move rate limit must also wait for other large moves.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
         let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
@@ -195,7 +198,7 @@ impl SnapshotSender {
         true
     }
 
-    /// Takes the checkpoint thread's report on a checkpoint that is being sent.
+    /// Handles an event from the checkpoint thread about a checkpoint that is being streamed.
     pub(crate) fn checkpoint_event(&mut self, event: CheckpointEvent, replicas: &mut Replicas, cx: &mut Context<'_>) {
         match event {
             CheckpointEvent::Offered { stream, manifest, header } => {
@@ -210,7 +213,8 @@ impl SnapshotSender {
         }
     }
 
-    /// The checkpoint to send is known: the receiver is offered it, if it is of use.
+    /// Offers the receiver the checkpoint that the checkpoint thread chose, or aborts the stream if the receiver can't
+    /// use that checkpoint.
     fn offer(
         &mut self,
         number: u64,
@@ -220,7 +224,8 @@ impl SnapshotSender {
         cx: &mut Context<'_>,
     ) {
         let Some(stream) = self.streams.get_mut(&number) else {
-            // The stream has ended while the checkpoint thread was choosing. Nobody else would release the files.
+            // The stream was closed while the checkpoint thread was choosing a checkpoint. Release the files here,
+            // because nothing else would.
             return cx.outputs.push(job(CheckpointJob::Release { stream: number }));
         };
 
@@ -230,7 +235,7 @@ impl SnapshotSender {
             StreamReason::State(useful) if useful.contains(&manifest.index) => None,
             StreamReason::State(_) => return self.end(number, StreamOutcome::Aborted, replicas, cx),
             StreamReason::Snapshot { message, .. } => {
-                // A checkpoint that is older than raft has asked for does not serve, so a newer one is made.
+                // A checkpoint older than the index that Raft requested is unusable, so request a newer one.
                 let Some((_, configuration)) = configuration.filter(|_| manifest.index >= wanted_index(message)) else {
                     self.end(number, StreamOutcome::Aborted, replicas, cx);
                     if let Some(replica) = replicas.get_mut(shard) {
@@ -239,8 +244,8 @@ impl SnapshotSender {
                     return;
                 };
 
-                // The checkpoint thread may have chosen a newer checkpoint than raft has named. The message must
-                // describe the files that are sent.
+                // The checkpoint thread may have chosen a newer checkpoint than the one in Raft's message. Update the
+                // message to describe the files that are actually sent.
                 let (index, term) = (manifest.index, manifest.term);
                 message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration: configuration.clone() }));
                 Some(message.clone())
@@ -251,7 +256,7 @@ impl SnapshotSender {
         cx.send(stream.to, PeerMessage::SnapshotOffer { shard, stream: number, manifest, message });
     }
 
-    /// The receiver asks for a piece.
+    /// Handles a receiver's request for a piece of a checkpoint file, or a keepalive.
     pub(crate) fn handle_piece_request(
         &mut self,
         from: NodeId,
@@ -267,19 +272,20 @@ impl SnapshotSender {
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
 
-        // `KEEP_STREAM` asks for no piece. It only says that the receiver is still at work.
+        // `KEEP_STREAM` is a keepalive. It requests no piece, and only signals that the receiver is still working.
         if file != KEEP_STREAM {
             stream.window.request(file, offset, ahead);
             self.read_next_piece(number, cx.settings, cx.outputs);
         }
     }
 
-    /// Has a piece read, if the receiver and the rate allow it.
+    /// Starts reading a stream's next piece, if the receiver's window and the rate limit allow it.
     fn read_next_piece(&mut self, number: u64, settings: &Settings, outputs: &mut Vec<Output>) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| !stream.is_reading) else { return };
         let Some((file, offset)) = stream.window.next() else { return };
 
-        // A rate of 0 means no limit. Otherwise the piece waits until ticks have paid for the bytes that were sent.
+        // A rate of 0 means unlimited. Otherwise the piece waits until enough ticks have passed to cover the bytes
+        // already sent.
         let rate_debt_bytes = self.rate_debt_bytes.saturating_sub(self.credit_bytes);
         if stream.is_new && (1..=rate_debt_bytes).contains(&settings.move_bytes_per_tick()) {
             point!(PieceWaitedForTheRate);
@@ -296,7 +302,8 @@ impl SnapshotSender {
         let description = stream.files.get(file as usize);
         stream.window.record_sent(file, offset, bytes.len() as u64, description.map_or(0, |file| file.bytes));
 
-        // When the stream ends, the files up to this index are pinned, so that a further round can build on them.
+        // When the stream closes, the files up to this index are pinned so that the next transfer round can build on
+        // them.
         stream.sent_index = stream.sent_index.max(description.and_then(index_of));
         let before: u64 = stream.files.iter().take(file as usize).map(|file| file.bytes).sum();
         stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
@@ -308,7 +315,7 @@ impl SnapshotSender {
         cx.send(stream.to, message);
     }
 
-    /// The receiver is done.
+    /// Closes a stream after its receiver reported that the transfer completed or failed.
     pub(crate) fn receiver_ended(
         &mut self,
         from: NodeId,
@@ -322,7 +329,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Ends a stream, and tells raft.
+    /// Closes a stream and, if Raft requested it, reports the outcome to Raft.
     fn end(&mut self, number: u64, ending: StreamOutcome, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let Some(stream) = self.close(number, replicas, cx) else { return };
         if let StreamReason::Snapshot { replica, .. } = stream.reason {
@@ -330,8 +337,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Forgets streams to a replica without telling raft: they are for an earlier snapshot that raft wanted sent, and
-    /// their end must not be taken for that of the new one.
+    /// Closes the shard's streams to node `to` without notifying Raft. They belong to an earlier snapshot request, and
+    /// Raft must not mistake their outcome for that of the new request.
     fn forget_streams(&mut self, shard: ShardId, to: NodeId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         while let Some((&number, _)) = self.streams.iter().find(|(_, stream)| (stream.shard, stream.to) == (shard, to))
         {
@@ -340,7 +347,8 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes a stream. The files that it has sent are pinned before its offer lets go of them.
+    /// Removes a stream and releases its checkpoint files. The files that a Raft snapshot already sent are pinned
+    /// first, so that they stay available.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.reason, stream.sent_index) {
@@ -350,11 +358,11 @@ impl SnapshotSender {
         Some(stream)
     }
 
-    /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take
-    /// too long, or whose replica no longer leads.
+    /// Resumes piece reads that were waiting for the rate limit. Aborts streams whose receiver is idle, that are taking
+    /// too long, or whose sending replica is no longer the leader.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         self.pace(replicas, cx);
-        // A move is done when the map names the receiver as a replica of the shard.
+        // A move is finished once the shard map lists the receiver as a replica of the shard.
         self.large_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
 
         let mut over = Vec::new();
@@ -376,7 +384,7 @@ impl SnapshotSender {
     }
 
     fn pace(&mut self, replicas: &Replicas, cx: &mut Context<'_>) {
-        // Bytes that went without a limit must not count against one that is set later.
+        // Bytes sent while there was no rate limit must not count against a limit that is set later.
         let rate = cx.settings.move_bytes_per_tick();
         let paid = rate.saturating_add(std::mem::take(&mut self.credit_bytes));
         self.rate_debt_bytes = if rate == 0 { 0 } else { self.rate_debt_bytes.saturating_sub(paid) };
@@ -391,7 +399,7 @@ impl SnapshotSender {
         }
     }
 
-    /// The status of a replica, with the progress of the snapshot that it sends.
+    /// Returns a replica's status, including the progress of any snapshots that it is sending.
     pub(crate) fn status_of(&self, replica: &Replica) -> ShardStatus {
         let mut status = replica.status();
         for stream in self.streams.values().filter(|stream| stream.shard == status.shard) {
@@ -404,7 +412,7 @@ impl SnapshotSender {
     }
 }
 
-/// The lowest index of a checkpoint that serves as the snapshot of this message.
+/// Returns the minimum log index that a checkpoint needs in order to satisfy this Raft snapshot message.
 fn wanted_index(message: &RaftMessage) -> LogIndex {
     message.snapshot.as_ref().map_or(LogIndex(0), |mark| mark.index)
 }

@@ -1,19 +1,22 @@
-//! Lets a move go faster than the rate of moves while its shard is written, so that it ends.
+//! Lets a replica move exceed the move rate limit while its shard is being written to, so that the move eventually
+//! finishes.
 //!
-//! All that is written during a round must be sent in the next. At a fixed rate, rounds would stop shrinking once the
-//! writes came near it. So each written byte lets the stream send two more. Then the writes during a copy have less than
-//! half of its bytes, however fast they come. With only one byte for each, fast writes would pile up obsolete records
-//! until a merge replaced the pinned files, and the move would start over.
+//! Everything written during one transfer round must be sent in the next. With a fixed rate limit, rounds would stop
+//! shrinking once the write rate approached the limit. Each byte written therefore lets the stream send two extra
+//! bytes, so the writes during a round total less than half of that round's size, no matter how fast they arrive. With
+//! only one extra byte, fast writes would accumulate obsolete records until a compaction replaced the pinned files, and
+//! the move would start over.
 
-/// The bytes that a stream may send for each byte that is written.
+/// Number of extra bytes that a snapshot stream may send for each byte written to its shard.
 const CREDIT_FACTOR: u64 = 2;
-/// Each tick takes one of so many parts of the credit, since a stream could not use a burst within one tick.
+/// Each tick releases the remaining credit divided by this number. The credit is spread out because a stream couldn't
+/// use a large burst within one tick.
 const SPREAD_TICKS: u64 = 8;
 
-/// The bytes that one stream may send beyond the rate.
+/// Tracks how many bytes a snapshot stream may send on top of the rate limit, earned by writes to its shard.
 #[derive(Debug)]
 pub(super) struct WriteCredit {
-    /// The replica's count of appended bytes at the last tick.
+    /// Total number of bytes appended to the replica's Raft log as of the last tick.
     appended_bytes: u64,
     bytes: u64,
 }
@@ -23,7 +26,8 @@ impl WriteCredit {
         Self { appended_bytes, bytes: 0 }
     }
 
-    /// Takes out the share of a tick. It lapses if the stream does not use it, so credit never piles up.
+    /// Adds credit for newly appended bytes, then withdraws and returns this tick's share. The share expires if the
+    /// stream doesn't use it, so credit never accumulates.
     pub(super) fn tick(&mut self, appended_bytes: u64) -> u64 {
         self.bytes += CREDIT_FACTOR * appended_bytes.saturating_sub(self.appended_bytes);
         self.appended_bytes = appended_bytes;

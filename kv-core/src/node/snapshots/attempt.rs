@@ -1,4 +1,5 @@
-//! One attempt of a coordinator at a cut: it sends each step, and waits for all answers.
+//! A coordinator's single attempt at a cut, a consistent point across all shards. The attempt sends each protocol step
+//! and waits for all responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +15,26 @@ use crate::{
     turn::message::{CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader},
 };
 
-/// A hold may last so many times the round trips that it should take.
+/// Safety factor for the write hold's timeout, as a multiple of the round trip time that the hold is expected to take.
 const HOLD_MARGIN: u64 = 4;
-/// Bounds of that time for readers, in microseconds.
+/// Lower bound on the write hold's timeout for snapshot readers, in microseconds. `READER_HOLD_MICROS_MAX` is the upper
+/// bound.
 const READER_HOLD_MICROS_MIN: u64 = 20_000;
 pub(super) const READER_HOLD_MICROS_MAX: u64 = 1_000_000;
-/// A node is distant if its round trip exceeds both these microseconds and [`DISTANT_FACTOR`] times the median.
+/// A node counts as distant if its round trip time exceeds both this many microseconds and [`DISTANT_FACTOR`] times the
+/// median.
 const DISTANT_MICROS: u64 = 5_000;
 const DISTANT_FACTOR: u64 = 4;
-/// `Pinned` waits for disks, and gets so many times the usual patience.
+/// Multiplier on the usual timeout for the `Pinned` response, which has to wait for disk IO.
 pub(super) const PIN_TIMEOUT_FACTOR: u64 = 4;
 
-/// The length of the holds that an attempt asks for.
+/// Determines how long a cut attempt may hold back writes.
 #[derive(Clone, Copy)]
 pub(super) enum HoldLimit {
-    /// For readers, doubled so many times.
+    /// The limit for snapshot readers: the base duration, doubled this many times.
     Doubled(u32),
-    /// For a backup, at least so many microseconds. A backup that fails after its marks has wasted its checkpoints.
+    /// The limit for a backup: at least this many microseconds. A backup that fails after appending its checkpoint
+    /// marks wastes those checkpoints.
     AtLeast(u64),
 }
 
@@ -44,7 +48,7 @@ impl HoldLimit {
     }
 }
 
-/// The step whose answers an attempt waits for.
+/// The protocol step for which a cut attempt is currently awaiting responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Ready,
@@ -60,23 +64,24 @@ pub(super) struct Attempt {
     purpose: CutPurpose,
     keys: RangeSet,
     limit: HoldLimit,
-    /// The nodes that owe an answer, and the time by which they must give it.
+    /// The nodes that haven't responded to the current step yet. They must respond by `due`.
     awaited: BTreeSet<NodeId>,
     due: Time,
-    /// The ready leader of the highest term in each shard.
+    /// For each shard, the leader with the highest term among those that reported ready, and its node.
     leaders: BTreeMap<ShardId, (NodeId, ReadyLeader)>,
-    /// The microseconds that each node has taken to answer `Ready`.
+    /// How long each node took to respond to `Ready`, in microseconds.
     round_trips: BTreeMap<NodeId, u64>,
-    /// The shards of each node that takes part.
+    /// The shards that each participating node leads in this cut.
     shards: BTreeMap<NodeId, Vec<ShardId>>,
-    /// The groups of nodes that have not got `Hold` yet. The last gets it first.
+    /// The groups of nodes that haven't been sent `Hold` yet. The last group is sent it next.
     waves: Vec<Vec<NodeId>>,
     tickets: BTreeMap<NodeId, u64>,
     reports: BTreeMap<NodeId, PinReport>,
 }
 
 impl Attempt {
-    /// Sends `Ready` to all nodes. The map doesn't know who leads, and may lack the child of a split.
+    /// Starts a cut attempt by sending `Ready` to every node. All nodes are contacted because the shard map doesn't
+    /// record current leaders, and may not list a newly split shard yet.
     pub(super) fn begin(purpose: CutPurpose, keys: RangeSet, limit: HoldLimit, scope: &mut SnapshotScope<'_>) -> Self {
         let mut attempt = Self {
             name: scope.new_cut(),
@@ -117,7 +122,7 @@ impl Attempt {
         }
     }
 
-    /// Takes an answer. Returns whether that completes the stage.
+    /// Handles a node's response to a protocol step. Returns whether the current stage is now complete.
     pub(super) fn handle_response(
         &mut self,
         from: NodeId,
@@ -147,7 +152,8 @@ impl Attempt {
         Ok(self.awaited.is_empty())
     }
 
-    /// `Ready` is complete as soon as each position has a leader. So a node that is down or frozen delays no cut.
+    /// Records a node's response to `Ready`, and returns whether the stage is complete. It completes as soon as the
+    /// reported leaders cover the whole hash ring, so a node that is down or frozen doesn't delay the cut.
     fn take_leaders(&mut self, from: NodeId, leaders: Vec<ReadyLeader>, now: Time) -> Result<bool, CutRefusal> {
         self.awaited.remove(&from);
         self.round_trips.insert(from, now.micros_since(self.began));
@@ -157,7 +163,7 @@ impl Attempt {
             }
         }
 
-        // The sum is far cheaper than the check, which sorts.
+        // Summing the arc lengths is much cheaper than `cover_the_ring`, which sorts.
         let arcs = self.leaders.values().filter_map(|(_, leader)| leader.arc);
         let positions: u128 = arcs.clone().map(|arc| u128::from(arc.last.0 - arc.first.0) + 1).sum();
         let lacks_meta = self.purpose.backup().is_some() && !self.leaders.contains_key(&META_SHARD);
@@ -165,7 +171,8 @@ impl Attempt {
         if is_complete || !self.awaited.is_empty() { Ok(is_complete) } else { Err(CutRefusal::NoLeader) }
     }
 
-    /// Begins the holds: first at distant nodes, then at the others, and last here. So nobody waits for a slower node.
+    /// Starts holding back writes: first on distant nodes, then on nearby nodes, and last on this node. This order
+    /// keeps writes from being held while waiting for a slower node.
     pub(super) fn hold(&mut self, purpose: CutPurpose, keys: RangeSet, scope: &mut SnapshotScope<'_>) {
         self.purpose = purpose;
         self.keys = keys;
@@ -195,21 +202,24 @@ impl Attempt {
         self.send(Stage::Hold, steps, scope.timeout_micros().max(micros), scope);
     }
 
-    /// Ends the holds. This is the moment of the cut.
+    /// Releases the write holds on all nodes. This is the point in time that the cut represents.
     pub(super) fn release(&mut self, scope: &mut SnapshotScope<'_>) {
         let steps = self.tickets.iter().map(|(node, ticket)| (*node, CutStep::Release(*ticket))).collect();
         self.send(Stage::Release, steps, PIN_TIMEOUT_FACTOR * scope.timeout_micros(), scope);
     }
 
-    /// Tells each node which of its locks are committed. Only the pins that overlap a `needed` arc stay.
+    /// Notifies each node which of its transaction locks count as committed. Nodes keep only the pins that overlap an
+    /// arc in `needed`.
     pub(super) fn settle(&mut self, needed: &[Arc], scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
-        // A split may have stood in a log below the cut index. The keys of its child are in no pin then.
+        // A shard's log may have contained a split before the cut index. In that case no pin covers the child shard's
+        // keys.
         if !cover_the_ring(self.parts().iter().map(|part| part.arc)) {
             point!(CutMetASplit);
             return Err(CutRefusal::NoLeader);
         }
 
-        // A pin reports only the list of its own arc, so one set of all lists has each transaction's own verdict.
+        // A pin only reports the commit list of its own arc, so the union of all lists gives the correct outcome for
+        // each transaction.
         let listed: BTreeSet<_> = self.reports.values().flat_map(|report| &report.listed).copied().collect();
         let mut steps = Vec::new();
         for (node, report) in &mut self.reports {
@@ -222,14 +232,15 @@ impl Attempt {
         Ok(())
     }
 
-    /// The pins, ascending by arc.
+    /// Returns the pinned parts of the snapshot, sorted by their arc of the hash ring.
     pub(super) fn parts(&self) -> Vec<SnapshotPart> {
         let mut parts: Vec<_> = self.reports.values().flat_map(|report| &report.parts).copied().collect();
         parts.sort_unstable_by_key(|part| part.arc);
         parts
     }
 
-    /// The failure, if the attempt has waited in vain.
+    /// Returns the reason to fail the attempt if it timed out or is waiting for a lost node, or `None` if it can keep
+    /// waiting.
     pub(super) fn overdue(&self, scope: &SnapshotScope<'_>) -> Option<CutRefusal> {
         let is_late = scope.time() >= self.due;
         if self.stage == Stage::Ready {
@@ -238,7 +249,7 @@ impl Attempt {
         (is_late || self.awaited.iter().any(|node| scope.cx.health.is_lost(*node))).then_some(CutRefusal::Unresponsive)
     }
 
-    /// Ends the holds and the pins of an attempt that has failed.
+    /// Cleans up after a failed attempt by releasing its write holds and pins on all participating nodes.
     pub(super) fn abandon(&self, scope: &mut SnapshotScope<'_>) {
         for node in self.shards.keys() {
             scope.send(*node, self.name, CutStep::End(Loss::Unknown));

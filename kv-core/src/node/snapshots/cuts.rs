@@ -1,7 +1,8 @@
-//! The queue of a coordinator: it runs one attempt at a time, first for a backup, and then for all readers together.
+//! The coordinator's queue of cut requests. It runs one attempt at a time, serving a backup first and then all waiting
+//! snapshot readers together.
 //!
-//! Invariant: a caller shares a cut only if it has come before the cut's first `Hold` left. The moment of an earlier
-//! cut may lie before a write that the caller has seen.
+//! Invariant: a request only shares a cut if it arrived before the cut's first `Hold` was sent. An earlier cut might
+//! predate a write that the client already observed.
 
 use super::{
     attempt::{Attempt, HoldLimit, Stage},
@@ -22,36 +23,39 @@ use crate::{
     },
 };
 
-/// A caller that has waited for so many microseconds hears of the next failure. So it can name the cause when its
-/// deadline passes.
+/// How long failed attempts are retried silently, in microseconds. A request that has waited this long receives the
+/// next failure, so that the client can report the cause when its deadline passes.
 const QUIET_MICROS: u64 = 1_000_000;
-/// So many doublings take the shortest hold to the longest.
+/// Maximum number of times that the write hold's timeout is doubled. This is enough to take it from its minimum to its
+/// maximum.
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Default)]
 pub(super) struct CutScheduler {
-    /// The readers that wait for the next `Hold`.
+    /// Snapshot requests that will join the next cut when it sends `Hold`.
     waiting: Vec<Caller>,
-    /// The readers that share the attempt.
+    /// Snapshot requests that share the current cut attempt.
     sharing: Vec<Caller>,
     waiting_backup: Option<Backup>,
-    /// The backup that the attempt is for.
+    /// The backup request that the current cut attempt is serving, if any.
     running_backup: Option<Backup>,
-    /// The last backup that has asked for a cut. With a second cut, its marks could be of two moments.
+    /// The id of the last backup that requested a cut. Each id gets only one cut, because with two its checkpoint marks
+    /// could come from different points in time.
     last_backup: Option<CutId>,
     attempt: Option<Attempt>,
-    /// No attempt begins before this time.
+    /// The earliest time at which the next cut attempt may start.
     next_at: Time,
-    /// No attempt for readers begins before this time, since a node rests.
+    /// The earliest time at which the next attempt for snapshot readers may start, because a node reported that it is
+    /// in a cooldown.
     cooldown_until: Time,
-    /// The number of times that recent lapses double the hold.
+    /// Number of times that the write hold's timeout is doubled because recent holds expired.
     doublings: u32,
-    /// After a node had no room for several ranges together: the only range that the next attempt is for. So a large
-    /// range keeps no small one from opening.
+    /// If set, the only key range that the next attempt serves. It is set after a node reports that it has no capacity
+    /// for several ranges together, so that a large range can't block a snapshot of a small one.
     exclusive_range: Option<KeyRange>,
 }
 
-/// The `Hold` of a backup's client.
+/// A backup client's `Hold` request, which is answered once its cut is taken.
 struct Backup {
     request: RequestId,
     id: CutId,
@@ -101,7 +105,7 @@ impl CutScheduler {
         self.attempt = Some(Attempt::begin(self.purpose(), keys_of(self.served()), limit, scope));
     }
 
-    /// The readers that the attempt is for.
+    /// Returns the snapshot requests that the current cut attempt serves.
     fn served(&self) -> impl Iterator<Item = &Caller> {
         self.callers()
             .filter(|caller| self.running_backup.is_none() && is_served(caller, self.exclusive_range.as_ref()))
@@ -114,7 +118,7 @@ impl CutScheduler {
         }
     }
 
-    /// Takes a node's answer to a step.
+    /// Handles a node's response to a step of the current cut attempt.
     pub(super) fn handle_response(
         &mut self,
         cut: CutName,
@@ -131,7 +135,7 @@ impl CutScheduler {
         }
     }
 
-    /// Goes on from a stage that is complete.
+    /// Moves the attempt to its next stage, or finishes it, once the current stage is complete.
     fn advance_stage(&mut self, mut attempt: Attempt, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         match attempt.stage {
             Stage::Ready => {
@@ -170,7 +174,7 @@ impl CutScheduler {
         let now = scope.time();
         let has_waited = |since: Time| now.micros_since(since) >= QUIET_MICROS;
 
-        // A leader appends one mark for a backup, so only the client can repeat an attempt that has sent `Hold`.
+        // A leader appends only one checkpoint mark per backup id, so once `Hold` was sent, only the client can retry.
         if let Some(backup) = self.running_backup.take() {
             if attempt.stage == Stage::Ready && !has_waited(backup.since) && self.waiting_backup.is_none() {
                 self.waiting_backup = Some(backup);
@@ -186,7 +190,8 @@ impl CutScheduler {
             _ => {}
         }
 
-        // A node has judged its room only for the users and keys that it was told of. It may have room for others.
+        // A node only checked its capacity for the users and keys named in the attempt. It may still have capacity for
+        // other requests.
         let named_at = self.sharing.iter().map(|caller| caller.since).max().unwrap_or(attempt.began);
         self.waiting.append(&mut self.sharing);
         let only = self.exclusive_range.take();

@@ -1,7 +1,8 @@
-//! Takes the leaders of a node through the steps of one cut at a time.
+//! Drives a node's shard leaders through the steps of a cut, one cut at a time.
 //!
-//! Invariant: after a hold for readers, even a failed one, the node grants none for [`COOLDOWN_FACTOR`] times as long.
-//! The node sees to that itself, whatever coordinators ask.
+//! Invariant: after holding back writes for snapshot readers, even for a failed cut, the node rejects new reader holds
+//! for [`COOLDOWN_FACTOR`] times the duration of the hold. The node enforces this itself, regardless of what
+//! coordinators request.
 
 use super::{
     attempt::{PIN_TIMEOUT_FACTOR, READER_HOLD_MICROS_MAX},
@@ -24,9 +25,9 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Holds {
     current: Option<Hold>,
-    /// The last cut that has sent `Hold`. A repetition of that message is ignored.
+    /// The most recent cut for which `Hold` was received. Used to ignore duplicates of that message.
     last: Option<CutName>,
-    /// The end of the rest.
+    /// The time at which the cooldown ends and writes may be held for snapshot readers again.
     cooldown_until: Time,
 }
 
@@ -45,20 +46,20 @@ struct Hold {
     purpose: CutPurpose,
     keys: RangeSet,
     ticket: u64,
-    /// The leaders that have not finished their part.
+    /// The shards whose leaders on this node haven't finished their part of the cut.
     shards: Vec<ShardId>,
     stage: Stage,
-    /// The end of the stage.
+    /// The deadline for the current stage of the hold.
     due: Time,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Writes have waited since this time.
+    /// Writes are being held back, starting at the given time.
     Holding(Time),
-    /// Writes go on. The cut can still succeed if none comes.
+    /// The hold expired and writes are allowed again. The cut can still succeed if no write arrives.
     Expired,
-    /// The leaders make their pins and proofs.
+    /// The hold was released, and the leaders are creating their pins and confirming their leadership.
     Released,
 }
 
@@ -67,7 +68,7 @@ impl Holds {
         self.current.is_none()
     }
 
-    /// Tells the coordinator which leaders can take part.
+    /// Handles `Ready` by reporting to the coordinator which shard leaders on this node can take part in the cut.
     pub(super) fn ready(
         &self,
         cut: CutName,
@@ -76,7 +77,7 @@ impl Holds {
         pins: &mut Pins,
         scope: &mut SnapshotScope<'_>,
     ) {
-        // A duplicate would make room a second time, at the cost of another snapshot.
+        // Ignore duplicates, which would free capacity a second time and could evict another snapshot.
         if self.last == Some(cut) || pins.has(cut) {
             return;
         }
@@ -92,7 +93,7 @@ impl Holds {
             return scope.report(cut, CutStep::Refused(refusal));
         }
 
-        // Quiescent replicas wake now, while no write waits for that.
+        // Wake quiescent replicas now, so that writes aren't held back while they wake up.
         for shard in shards {
             let _awake = scope.replicas.get_mut(shard);
         }
@@ -108,7 +109,7 @@ impl Holds {
         Ok(())
     }
 
-    /// Has these leaders hold their writes, for at most so many microseconds.
+    /// Makes the requested shard leaders hold back their writes, for at most `request.micros` microseconds.
     pub(super) fn hold(&mut self, request: HoldRequest, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let HoldRequest { cut, purpose, keys, shards, micros } = request;
         let now = scope.time();
@@ -122,7 +123,7 @@ impl Holds {
             return scope.report(cut, CutStep::Refused(refusal));
         }
 
-        // An earlier cut is still here if its end was lost, or if the meta shard has a new leader.
+        // An earlier cut may still be active if its `End` message was lost or the meta shard has a new leader.
         self.fail(CutRefusal::NoLeader, pins, scope);
 
         let SnapshotScope { replicas, cx, .. } = scope;
@@ -141,7 +142,8 @@ impl Holds {
         }
     }
 
-    /// Lets a hold lapse, or gives a cut up, if its time is over or its coordinator is lost.
+    /// Expires the write hold, or fails the cut in a later stage, if the stage's deadline passed or the coordinator is
+    /// lost.
     pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_over = |hold: &&Hold| hold.due <= scope.time() || scope.cx.health.is_lost(hold.cut.coordinator);
         match self.current.as_ref().filter(is_over).map(|hold| hold.stage) {
@@ -161,7 +163,8 @@ impl Holds {
             scope.replicas.work_on(*shard, &mut scope.cx, |replica, _| replica.stop_holding());
         }
 
-        // A node that runs notices a lapse within a tick. Any further time is its own pause, and no reader's doing.
+        // A running node detects an expired hold within one tick. Any time beyond that means the node itself was
+        // paused, so it isn't charged to readers.
         let now = scope.time();
         let micros = now.min(hold.due.plus_micros(scope.cx.settings.tick_micros)).micros_since(since);
         let is_for_backup = hold.purpose.backup().is_some();
@@ -174,7 +177,8 @@ impl Holds {
         hold.due = now.plus_micros(scope.timeout_micros());
     }
 
-    /// The moment of the cut has passed.
+    /// Handles `Release`, which means that the cut's point in time has passed. Resumes writes and, for a snapshot,
+    /// starts creating the pins.
     pub(super) fn release(&mut self, cut: CutName, ticket: u64, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_awaited = |hold: &Hold| (hold.cut, hold.ticket) == (cut, ticket) && hold.stage != Stage::Released;
         if self.current.as_ref().is_some_and(is_awaited) {
@@ -188,7 +192,7 @@ impl Holds {
         hold.stage = Stage::Released;
         hold.due = scope.time().plus_micros(PIN_TIMEOUT_FACTOR * scope.timeout_micros());
 
-        // The copies that pins make hold up writers too.
+        // Copying data into the pins also delays writes, so it extends the cooldown.
         if let CutPurpose::Snapshots(users) = &hold.purpose {
             let copy_micros =
                 pins.admit(hold.cut, PinRequest { users, keys: &hold.keys, shards: &hold.shards }, scope)?;
@@ -203,7 +207,8 @@ impl Holds {
         Ok(())
     }
 
-    /// Collects the pins, and reports them once all leaders are proven.
+    /// Collects the pins from the shard leaders, and reports them to the coordinator once every leader has confirmed
+    /// its leadership.
     pub(super) fn collect(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         self.try_to_collect(pins, scope).unwrap_or_else(|refusal| self.fail(refusal, pins, scope));
     }
@@ -224,7 +229,7 @@ impl Holds {
             }
         }
 
-        // A leader that could not pin its state leaves a gap in the ring, which the coordinator finds.
+        // A leader that failed to pin its state leaves a gap in the hash ring, which the coordinator detects.
         hold.shards = unconfirmed;
         if hold.shards.is_empty() {
             let report = pins.report(hold.cut, scope.cx.node)?;
@@ -234,7 +239,7 @@ impl Holds {
         Ok(())
     }
 
-    /// Gives the current cut up, and tells its coordinator.
+    /// Aborts the current cut on this node and notifies its coordinator.
     fn fail(&mut self, refusal: CutRefusal, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let Some(cut) = self.current.as_ref().map(|hold| hold.cut) else { return };
         self.end(cut, scope);
@@ -242,7 +247,7 @@ impl Holds {
         scope.report(cut, CutStep::Refused(refusal));
     }
 
-    /// Ends this cut, if it is the current one.
+    /// Ends this node's part in `cut` and resumes any held writes. Does nothing if `cut` isn't the current cut.
     pub(super) fn end(&mut self, cut: CutName, scope: &mut SnapshotScope<'_>) {
         if self.current.as_ref().is_some_and(|hold| hold.cut == cut) {
             self.stop_holding(scope);

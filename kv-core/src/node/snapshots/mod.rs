@@ -1,4 +1,4 @@
-//! A node's part in [snapshots](crate::model::snapshot), and in the cuts that backups share with them.
+//! The node's side of [snapshots](crate::model::snapshot), including the cut protocol that they share with backups.
 //!
 //! # The cut
 //!
@@ -10,23 +10,25 @@
 //!   |<------------- Held --|
 //!   |   THE MOMENT         |
 //!   |-- Release ---------->|  check that the log is unchanged; propose again
-//!   |<----------- Pinned --|  once the index is applied and pinned, and a read round has proven the leader
+//!   |<----------- Pinned --|  once the index is applied and pinned, and a ReadIndex round confirms the leader
 //!   |-- Settle ----------->|  the locks that any pin has on its commit list count as written
 //!   |<---------- Settled --|
 //! ```
 //!
-//! All entries up to the noted indexes were proposed before the moment, and all others after it. So the pins contain
-//! the cause of everything that they contain. Writes wait for one round trip, and for no disk.
+//! All entries up to the recorded indexes were proposed before the moment of the cut, and all later entries after it.
+//! The pins are therefore causally consistent: if they contain a write, they also contain every write that it depends
+//! on. Writes are delayed by one round trip and never wait for disk IO.
 //!
-//! A backup's cut ends with `Release`. Its leaders append a mark as their last entry, and tell the client the results.
+//! A backup's cut finishes at `Release`. Each leader appends a checkpoint mark as its last entry in the cut, and
+//! reports the result to the client.
 //!
-//! # The parts
+//! # Modules
 //!
-//! - At the coordinator, [`cuts`] queues the callers and runs one [`attempt`] at a time, and [`tables`] keeps the open
-//!   snapshots. [`single_shard`] opens those that need no cut.
-//! - At each node, [`holds`] takes the leaders through the steps, [`pins`] keeps their pins within the room that they
-//!   may take, and [`reads`] answers from those.
-//! - [`scope`] is what they all borrow, and sends their messages.
+//! - On the coordinator, [`cuts`] queues requests and runs one [`attempt`] at a time, and [`tables`] tracks the open
+//!   snapshots. [`single_shard`] opens snapshots that don't need a cut.
+//! - On each node, [`holds`] drives the leaders through the steps, [`pins`] stores their pins and enforces the resource
+//!   limits, and [`reads`] serves reads from the pins.
+//! - [`scope`] holds the node state that all of these borrow, and sends their messages.
 
 mod attempt;
 mod cuts;
@@ -59,30 +61,32 @@ use crate::{
     },
 };
 
-/// Most snapshots that a node coordinates or opens. A further one is refused as overloaded.
+/// Maximum number of snapshots that a node coordinates, including those still being opened. Additional requests are
+/// rejected as overloaded.
 const SNAPSHOTS_MAX: usize = 1_024;
-/// The same for one user.
+/// Maximum number of snapshots per user that a node coordinates, including those still being opened.
 const USER_SNAPSHOTS_MAX: usize = 256;
 
-/// The snapshots at one node.
+/// Statistics about the snapshots and pins on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStatus {
-    /// The open snapshots that the node coordinates.
+    /// Number of open snapshots that this node coordinates.
     pub open: usize,
-    /// The cuts of which it keeps pins.
+    /// Number of snapshot cuts for which this node holds pinned state.
     pub pinned_cuts: usize,
-    /// The memory that only pins keep.
+    /// Memory retained only by snapshot pins, in bytes.
     pub memory_bytes: u64,
-    /// The size of the files that only pins keep.
+    /// Total size in bytes of the files retained only by snapshot pins.
     pub file_bytes: u64,
-    /// Whether pins are copying their ranges out of memtables, to free those.
+    /// Whether pins are currently copying their key ranges out of memtables, so that the memtables can be freed.
     pub is_narrowing: bool,
 }
 
-/// A node's part in snapshots.
+/// All of a node's snapshot state, both as a coordinator and as a participant that holds pins.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// False only while all parts are idle. A turn then looks at nothing else here.
+    /// Whether there may be snapshot work to do. It is `false` only while every component is idle, which lets an event
+    /// loop turn skip them all.
     is_active: bool,
     cuts: CutScheduler,
     tables: SnapshotRegistry,
@@ -92,9 +96,10 @@ pub(super) struct Snapshots {
     reads: PinReads,
 }
 
-/// Inputs.
+/// Handlers for requests, messages and other inputs.
 impl Snapshots {
-    /// Takes a request; it is answered now, or later, exactly once. `Open` must be for a replica that is here.
+    /// Handles a snapshot request, which gets exactly one response, either immediately or later. For `Open`, this node
+    /// must have a replica of `shard`.
     pub(super) fn request(
         &mut self,
         request: RequestId,
@@ -147,16 +152,16 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Takes a backup's `Hold` at the meta shard's leader, and answers it when the cut's moment has passed.
+    /// Handles a backup's `Hold` request on the meta shard's leader. The response is sent once the cut has been taken.
     pub(super) fn cut_for_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut SnapshotScope<'_>) {
         self.is_active = true;
         self.cuts.queue_backup(request, id, micros, scope);
     }
 
-    /// Takes a message that has come from a peer, or from this node itself.
+    /// Handles a cut protocol message from a peer or from this node itself.
     pub(super) fn message(&mut self, sender: NodeId, message: CutMessage, scope: &mut SnapshotScope<'_>) {
         if message.to != scope.cx.node {
-            // A message is passed on at most once.
+            // A message is relayed at most once.
             if sender == message.from && scope.peers.is_connected(message.to) {
                 point!(CutRelayed);
                 scope.cx.send(message.to, PeerMessage::Cut(Box::new(message)));
@@ -189,27 +194,30 @@ impl Snapshots {
         }
     }
 
-    /// A fetch has ended, which may be for a read of a pin.
+    /// Handles a completed disk fetch by resuming the snapshot read that was waiting for it, if any.
     pub(super) fn fetched(&mut self, fetch: &Fetch) {
         self.reads.fetched(fetch);
     }
 
-    /// A checkpoint may have freed a memtable that pins still keep.
+    /// Schedules a recount of pinned memory after a checkpoint, because the replica may have released a memtable that
+    /// pins still retain.
     pub(super) fn record_checkpoint(&mut self) {
         self.pins.recount_soon();
     }
 
-    /// The checkpoint thread has freed the pins that begin with this tree.
+    /// Records that the checkpoint thread finished freeing a batch of pins. `first` identifies the batch by the key
+    /// index tree of its first pin.
     pub(super) fn unpinned(&mut self, first: ReplicaId) {
         self.pins.unpinned(first);
     }
 
-    /// Drops pins until the disk will gain so many bytes, or no pin keeps any. Returns the gain that is to come.
+    /// Drops pins until `bytes` of disk space will be freed, or until no pin retains any. Returns the number of bytes
+    /// that are about to be freed.
     pub(super) fn free_disk(&mut self, bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         self.pins.free_disk(bytes, scope)
     }
 
-    /// Ends all that has run out of time, and renews the rest.
+    /// Expires timed-out requests, snapshots and pins, and renews the pins of the remaining snapshots.
     pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         let Self { is_active, cuts, tables, single_shard, holds, pins, reads } = self;
         *is_active = !(cuts.is_idle()
@@ -227,40 +235,45 @@ impl Snapshots {
     }
 }
 
-/// A turn.
+/// Hooks that run during each event loop turn.
 impl Snapshots {
     #[inline]
     pub(super) fn is_active(&self) -> bool {
         self.is_active
     }
 
-    /// Before the pass over the replicas: all work that may give them something to propose.
+    /// Runs the snapshot work that may give replicas something to propose. Called before the turn's pass over the
+    /// replicas.
     pub(super) fn before_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.check_time(&mut self.pins, scope);
         self.cuts.begin_if_due(scope);
         while let Some(message) = scope.loopback.pop_front() {
             self.message(message.from, message, scope);
 
-            // The peers' releases leave with this turn, and must not wait for the copies of this node's pins.
+            // The `Release` messages to peers are sent at the end of this turn, and must not wait while this node
+            // copies data into its own pins.
             if scope.loopback.front().is_some_and(|next| matches!(next.step, CutStep::Release(_))) {
                 break;
             }
         }
     }
 
-    /// After that pass: all work that has waited for entries and proofs.
+    /// Runs the snapshot work that was waiting for applied entries or leadership confirmations. Called after the turn's
+    /// pass over the replicas.
     pub(super) fn after_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.collect(&mut self.pins, scope);
         self.single_shard.advance(&mut self.pins, &mut self.tables, scope);
         self.reads.answer(&mut self.pins, scope);
     }
 
-    /// At the end of a turn: narrows pins, and drops those that keep too much. Returns the bytes that the rest keeps.
+    /// Shrinks pins to their key ranges, and drops pins that retain too much memory. Called at the end of an event loop
+    /// turn. Returns the number of bytes that the remaining pins retain.
     pub(super) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         self.pins.reclaim_memory(scope)
     }
 
-    /// Whether reads or pins wait only for the next turn.
+    /// Returns whether snapshot reads or pins have work that can continue in the next event loop turn without any new
+    /// input.
     pub(super) fn has_more(&self) -> bool {
         self.reads.has_more() || self.pins.is_narrowing()
     }

@@ -1,4 +1,5 @@
-//! Gets and pages from pins. They share each turn's budget with plain scans, and leave the disk to fetches as those do.
+//! Serves gets and scan pages from snapshot pins. These reads share each event loop turn's budget with ordinary scans
+//! and, like them, read from disk through background fetches.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,14 +21,14 @@ use crate::{
     },
 };
 
-/// Most reads that wait at a node. A further one is refused as overloaded.
+/// Maximum number of pending snapshot reads per node. Additional reads are rejected as overloaded.
 const READS_MAX: usize = 16_384;
 
 #[derive(Default)]
 pub(super) struct PinReads {
-    /// Those that wait only for their turn, oldest first.
+    /// Reads that are ready to run, oldest first.
     queue: VecDeque<PinRead>,
-    /// Those that wait for a fetch.
+    /// Reads that are waiting for a disk fetch, keyed by fetch number.
     cold: BTreeMap<FetchNumber, PinRead>,
 }
 
@@ -36,7 +37,7 @@ struct PinRead {
     deadline: Time,
     cut: CutName,
     target: Target,
-    /// How often its present lookup has missed.
+    /// Number of cache misses so far in the read's current lookup.
     misses: u8,
 }
 
@@ -45,10 +46,10 @@ pub(super) enum Target {
     Page(PageRequest),
 }
 
-/// The result of one piece of work for a read.
+/// The outcome of one step of work on a snapshot read.
 enum Progress {
     Done(Result<Answer, Error>),
-    /// The pin is not ready for the read yet.
+    /// The step only prepared the pin, and the read needs another step.
     Prepared,
     Missed(FetchNumber),
 }
@@ -68,7 +69,8 @@ impl PinReads {
         Ok(())
     }
 
-    /// A read whose fetch has ended comes first, while its bytes are in memory.
+    /// Requeues the read that was waiting for `fetch`. It goes to the front of the queue, so that it runs while the
+    /// fetched data is still cached.
     pub(super) fn fetched(&mut self, fetch: &Fetch) {
         if let FetchPurpose::Read(number) = fetch.purpose
             && let Some(read) = self.cold.remove(&number)
@@ -97,9 +99,9 @@ impl PinReads {
         self.cold.retain(|_, read| has_time(read));
     }
 
-    /// Answers reads as far as the turn's budget allows.
+    /// Serves queued snapshot reads until the event loop turn's scan budget is used up.
     pub(super) fn answer(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
-        // Plain scans come first, and may use up the budget of every turn.
+        // Ordinary scans run first and could use up the budget in every turn, so always allow one step.
         scope.cx.budget.allow_one_scan();
 
         while scope.cx.budget.may_scan()
@@ -136,7 +138,7 @@ impl PinRead {
         let pin = &mut pinned.pin;
         let is_page = matches!(self.target, Target::Page(_)) && !pin.has_locks_to_write();
         if is_page && !pin.is_ordered() {
-            // The replica sorts along, or each further snapshot would sort the same records again.
+            // Sort the replica's memtables too. Otherwise every later snapshot would sort the same records again.
             cx.budget.allow_one_scan();
             replicas.work_on(pinned.shard, cx, |replica, cx| replica.sort_memtables(*cx.budget.scan_bytes_mut()));
             pin.order(cx.budget.scan_bytes_mut());
@@ -147,7 +149,8 @@ impl PinRead {
         let may_wait = self.misses >= misses_max && cx.budget.take_read_wait();
         let looked_up = Tree::attempt(cx.store, pin.tree(), may_wait, |tree| self.target.look_up(pin, tree));
 
-        // A damaged file ends only the snapshot. If the replica has that file too, its own reads or its scrub find it.
+        // A corrupt file only ends the snapshot. If the replica also uses that file, its own reads or the scrub will
+        // detect the corruption.
         match looked_up.map_err(|_| Loss::Replica)? {
             Ok((progress, cost)) => {
                 self.misses = 0;
@@ -169,7 +172,7 @@ impl PinRead {
 }
 
 impl Target {
-    /// Does the next lookup that the read needs, and also returns the bytes of work.
+    /// Performs the next lookup that the read needs. Returns the progress made and the cost of the lookup in bytes.
     fn look_up(&self, pin: &mut Pin, tree: &Tree<'_>) -> Result<(Progress, usize), StoreError> {
         if pin.has_locks_to_write() {
             return Ok((Progress::Prepared, pin.write_next_lock(tree)?));

@@ -1,4 +1,4 @@
-//! Lends the node's replicas to the parts of snapshots, and sends their messages and answers.
+//! Gives the snapshot components access to the node's replicas, and sends their messages and responses.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,15 +19,18 @@ use crate::{
     },
 };
 
-/// A coordinator begins at most one cut in so many microseconds, and a replica makes at most one pin without a cut.
+/// Minimum interval in microseconds between two cuts started by a coordinator, and between two single-shard pins of a
+/// replica.
 pub(super) const INTERVAL_MICROS: u64 = 100_000;
-/// After it has held up writers, a node rests so many times as long. That leaves readers 5 % of the time.
+/// After delaying writes for a snapshot, a node enters a cooldown of this many times the delay. Snapshot readers can
+/// therefore delay writes for at most 5% of the time.
 pub(super) const COOLDOWN_FACTOR: u64 = 19;
 
-/// The messages of a node to itself. A turn takes them before its pass over the replicas.
+/// Queue of cut messages that a node sends to itself. Each event loop turn handles them before its pass over the
+/// replicas.
 pub(crate) type Loopback = VecDeque<CutMessage>;
 
-/// The parts of a node that snapshots work on.
+/// The node state that the snapshot components borrow while they run.
 pub(crate) struct SnapshotScope<'a> {
     pub(crate) replicas: &'a mut Replicas,
     pub(crate) peers: &'a Peers,
@@ -35,7 +38,7 @@ pub(crate) struct SnapshotScope<'a> {
     pub(crate) cx: Context<'a>,
 }
 
-/// A request that waits for its snapshot to open.
+/// A client request that is waiting for its snapshot to open.
 pub(super) struct Caller {
     pub(super) request: RequestId,
     pub(super) range: KeyRange,
@@ -45,32 +48,33 @@ pub(super) struct Caller {
 }
 
 impl SnapshotScope<'_> {
-    /// The time of the steady clock. All times of snapshots go by it.
+    /// Returns the current time on the node's steady (monotonic) clock, which is used for all snapshot timing.
     pub(super) fn time(&self) -> Time {
         self.cx.steady
     }
 
-    /// A number that looks unrelated to all earlier ones.
+    /// Returns a pseudorandom number, derived by hashing the node's next unique number.
     pub(super) fn random(&mut self) -> u64 {
         xxh3_128(&self.cx.unique.next_number().to_le_bytes()) as u64
     }
 
-    /// The name of a new cut that this node coordinates.
+    /// Generates a name for a new cut coordinated by this node.
     pub(super) fn new_cut(&mut self) -> CutName {
         CutName { coordinator: self.cx.node, number: self.random() }
     }
 
-    /// The longest wait for an answer that needs no disk.
+    /// Returns the timeout in microseconds for responses that don't depend on disk IO.
     pub(super) fn timeout_micros(&self) -> u64 {
         (2 * self.cx.settings.election_ticks * self.cx.settings.tick_micros).max(1_000_000)
     }
 
-    /// Sends a step to a node, through a third one if there is no connection.
+    /// Sends a cut protocol step to a node, relaying it through a third node if there is no direct connection.
     pub(super) fn send(&mut self, to: NodeId, cut: CutName, step: CutStep) {
         self.send_with_keys(to, cut, step, RangeSet::default());
     }
 
-    /// The same for a step that names the keys of its cut.
+    /// Sends a cut protocol step together with the cut's key ranges, relaying it through a third node if there is no
+    /// direct connection.
     pub(super) fn send_with_keys(&mut self, to: NodeId, cut: CutName, step: CutStep, keys: RangeSet) {
         let own = self.cx.node;
         let message = CutMessage { from: own, to, cut, step, keys };
@@ -84,7 +88,8 @@ impl SnapshotScope<'_> {
         }
     }
 
-    /// A random peer of a third host. Nodes of one host share their broken links.
+    /// Picks a random connected peer to relay a message to `to`. The peer must be on a third host, because nodes on the
+    /// same host share the same broken links.
     fn pick_relay_node(&mut self, to: NodeId) -> Option<NodeId> {
         let map = self.cx.map.map();
         let ends = [to, self.cx.node];
@@ -93,7 +98,7 @@ impl SnapshotScope<'_> {
         Some(heard[(self.random() as usize).checked_rem(heard.len())?])
     }
 
-    /// Sends a step to the coordinator of its cut.
+    /// Sends a protocol step to the coordinator of `cut`.
     pub(super) fn report(&mut self, cut: CutName, step: CutStep) {
         self.send(cut.coordinator, cut, step);
     }
@@ -102,7 +107,7 @@ impl SnapshotScope<'_> {
         self.cx.reply(request, Ok(Answer::Snapshot(Box::new(answer))));
     }
 
-    /// Tells a caller why there is no cut now.
+    /// Fails a client request with an error that explains why a cut isn't possible right now.
     pub(super) fn refuse(&mut self, request: RequestId, refusal: CutRefusal) {
         let kind = if refusal == CutRefusal::NoCapacity { ErrorKind::Overloaded } else { ErrorKind::NoQuorum };
         let error = Error::not_applied(kind, refusal.to_string());
@@ -115,12 +120,12 @@ impl SnapshotScope<'_> {
     }
 }
 
-/// These users, each once.
+/// Returns the given users, sorted and deduplicated.
 pub(super) fn distinct(users: impl Iterator<Item = UserId>) -> Vec<UserId> {
     users.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// The keys that these callers want.
+/// Returns a set of key ranges that covers the ranges of all the given snapshot requests.
 pub(super) fn keys_of<'a>(callers: impl Iterator<Item = &'a Caller>) -> RangeSet {
     RangeSet::covering(callers.map(|caller| caller.range.clone()).collect())
 }

@@ -1,7 +1,8 @@
-//! Snapshots of a range within one hash tag. The tag's leader pins its state where it would answer a linearizable page,
-//! and no write waits.
+//! Opens snapshots of key ranges that lie within a single hash tag. The shard's leader pins its state at the point
+//! where it would serve a linearizable scan page, so no writes are held back.
 //!
-//! That fails while a transaction over shards has a write locked in the range, since only another shard knows its fate.
+//! This doesn't work while a cross-shard transaction holds a write lock in the range, because only another shard knows
+//! whether that transaction commits.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +20,18 @@ use crate::{
     turn::message::CutRefusal,
 };
 
-/// A caller waits for so many microseconds for a state without such a lock. Then it needs a cut.
+/// How long a request waits for cross-shard write locks in its range to clear, in microseconds. After that, the
+/// snapshot needs a full cut.
 const LOCKED_MICROS_MAX: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct SingleShardOpener {
-    /// In the order of their arrival.
+    /// Pending requests to open a snapshot, in arrival order.
     waiting: Vec<PendingOpen>,
-    /// The shards that were pinned lately, each with the time from which it may be pinned again.
+    /// For each recently pinned shard, the earliest time at which it may be pinned again.
     next_at: BTreeMap<ShardId, Time>,
-    /// No shard is pinned before this time, so that the copies leave the node to writers.
+    /// The earliest time at which any shard may be pinned again. This cooldown keeps the copying for pins from starving
+    /// writes.
     cooldown_until: Time,
 }
 
@@ -41,7 +44,8 @@ struct PendingOpen {
 }
 
 impl SingleShardOpener {
-    /// Takes a caller for a shard that leads here.
+    /// Queues a request to open a snapshot of a shard that this node leads. Responds with `NeedsCut` if the range spans
+    /// more than one hash tag.
     pub(super) fn queue(&mut self, caller: Caller, shard: ShardId, scope: &mut SnapshotScope<'_>) {
         let arc = caller.range.arc();
         let Some(replica) = scope.replicas.get_mut(shard).filter(|_| arc.first == arc.last) else {
@@ -56,7 +60,8 @@ impl SingleShardOpener {
         self.waiting.iter().map(|waiting| &waiting.caller)
     }
 
-    /// Pins the shards whose callers can have their snapshots now. The callers of one shard share the pin.
+    /// Pins each shard that has requests ready to be served, and opens their snapshots. Requests for the same shard
+    /// share one pin.
     pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         self.next_at.retain(|_, next_at| now < *next_at);
@@ -77,7 +82,8 @@ impl SingleShardOpener {
             }
         }
 
-        // Small pins go together, or each would wait for another turn.
+        // Create small pins in the same turn, despite their short cooldowns. Otherwise each would have to wait for
+        // another turn.
         for (shard, group) in ready {
             if self.cooldown_until < now.plus_micros(INTERVAL_MICROS) {
                 self.pin(shard, group.into_iter().map(|waiting| waiting.caller).collect(), pins, tables, scope);
@@ -130,9 +136,9 @@ impl SingleShardOpener {
 
 enum Progress {
     Waits,
-    /// The present state is the caller's snapshot.
+    /// The shard's current state can be pinned as the requested snapshot.
     Ready,
-    /// The caller was sent away.
+    /// The request was already answered, with an error or with `NeedsCut`.
     Answered,
 }
 
@@ -153,7 +159,7 @@ impl PendingOpen {
             return Progress::Answered;
         }
 
-        // Any state from the proven one on will do, so each turn tries again.
+        // Any state at or after the leadership confirmation is acceptable, so check again in every turn.
         let Some(state) = replica.state().filter(|_| replica.is_leadership_confirmed(self.confirmation)) else {
             return Progress::Waits;
         };

@@ -1,4 +1,5 @@
-//! The open snapshots of a coordinator. It renews their pins, and ends those when the last snapshot of a cut has ended.
+//! Tracks a coordinator's open snapshots. It renews their pins, and releases a cut's pins once the last snapshot of
+//! that cut ends.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,28 +19,30 @@ use crate::{
     turn::{io::Notice, message::CutStep},
 };
 
-/// The pins of a cut are renewed after so many microseconds.
+/// Interval at which the coordinator renews a cut's pins, in microseconds.
 const RENEW_INTERVAL_MICROS: u64 = 3_000_000;
-/// A snapshot that gives way counts as abandoned after so many microseconds, if its reader has never come back.
+/// Idle time in microseconds after which an evictable snapshot counts as abandoned, if its reader never renewed it
+/// after making it evictable.
 const ABANDONED_MICROS: u64 = 1_000_000;
-/// The same since the last renewal, if its reader has.
+/// Idle time in microseconds after which an evictable snapshot counts as abandoned, if its reader renewed it at least
+/// once after making it evictable.
 const ABANDONED_LATER_MICROS: u64 = 5_000_000;
 
 #[derive(Default)]
 pub(super) struct SnapshotRegistry {
     cuts: BTreeMap<CutName, OpenCut>,
-    /// The last snapshots that have ended, so that their users hear why.
+    /// The most recently ended snapshots and why each ended, so that clients can be given the reason.
     ended: VecDeque<(SnapshotId, Loss)>,
 }
 
 struct OpenCut {
     parts: Vec<SnapshotPart>,
-    /// By the numbers in their ids.
+    /// The open snapshots that share this cut, keyed by the number in their id.
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
-    /// The time of the last `Renew`.
+    /// When `Renew` was last sent to the nodes that hold the cut's pins.
     last_keep_sent: Time,
-    /// The time at which each node has last confirmed its pins.
+    /// When each node last confirmed that it still holds its pins.
     confirmed: BTreeMap<NodeId, Time>,
 }
 
@@ -47,12 +50,13 @@ struct OpenSnapshot {
     range: KeyRange,
     user: UserId,
     renewed: Time,
-    /// The time from which it has given way, if it does.
+    /// When the snapshot was marked as evictable, or `None` if it isn't evictable.
     evictable_since: Option<Time>,
 }
 
 impl OpenSnapshot {
-    /// If it is abandoned: whether its reader has ever come back, and its last use. The least of these ends first.
+    /// Returns the snapshot's eviction priority if it is abandoned: whether its reader ever renewed it after making it
+    /// evictable, and when it was last renewed. The smallest value is evicted first.
     fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
         let has_come_back = self.renewed > self.evictable_since?;
         let micros_min = if has_come_back { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
@@ -61,7 +65,7 @@ impl OpenSnapshot {
 }
 
 impl SnapshotRegistry {
-    /// Gives each caller a snapshot on these pins.
+    /// Opens a snapshot on the pins in `parts` for each waiting request, and sends the responses.
     pub(super) fn open(
         &mut self,
         cut: CutName,
@@ -79,16 +83,16 @@ impl SnapshotRegistry {
 
         let confirmed = parts.iter().map(|part| (part.node, now)).collect();
         self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, last_keep_sent: now, confirmed });
-        // All callers may have timed out.
+        // All requests may have timed out in the meantime.
         self.end_pins_if_unused(cut, Loss::Closed, scope);
     }
 
-    /// The user of each open snapshot.
+    /// Returns the owner of each open snapshot, with one item per snapshot.
     pub(super) fn users(&self) -> impl Iterator<Item = UserId> {
         self.cuts.values().flat_map(|cut| cut.snapshots.values()).map(|snapshot| snapshot.user)
     }
 
-    /// Whether an open cut has pins at this node.
+    /// Returns whether `cut` is open and has pins on `node`.
     pub(super) fn depends_on(&self, cut: CutName, node: NodeId) -> bool {
         self.cuts.get(&cut).is_some_and(|cut| cut.confirmed.contains_key(&node))
     }
@@ -104,7 +108,7 @@ impl SnapshotRegistry {
         SnapshotAnswer::Lost(ended.map_or(Loss::Unknown, |(_, loss)| *loss))
     }
 
-    /// Renews a snapshot, and lets it end early if it is abandoned.
+    /// Renews a snapshot and marks it as evictable, which allows it to be closed early if it is abandoned.
     pub(super) fn renew_as_evictable(
         &mut self,
         id: SnapshotId,
@@ -118,7 +122,7 @@ impl SnapshotRegistry {
         Ok(self.renew(id, now))
     }
 
-    /// Ends an abandoned snapshot of a user. Returns whether there was one.
+    /// Evicts one abandoned snapshot of `user`. Returns whether there was one to evict.
     pub(super) fn end_abandoned_snapshot(&mut self, user: UserId, scope: &mut SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let abandoned = self.cuts.iter().flat_map(|(name, cut)| {
@@ -130,7 +134,8 @@ impl SnapshotRegistry {
         true
     }
 
-    /// A node has no room for the users of a cut. Ends a cut of theirs at that node whose snapshots are all abandoned.
+    /// Frees capacity on `node` after it reported having none for the users of the cut `named`. Evicts one of those
+    /// users' cuts on that node whose snapshots are all abandoned, if there is one.
     pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut SnapshotScope<'_>) {
         let Some(named) = self.cuts.get(&named) else { return };
         let users = distinct(named.snapshots.values().map(|snapshot| snapshot.user));
@@ -158,7 +163,7 @@ impl SnapshotRegistry {
     }
 
     fn check_owner(&self, id: SnapshotId, user: UserId) -> Result<(), Error> {
-        // A snapshot that was opened before authentication was switched on belongs to nobody.
+        // A snapshot opened before authentication was enabled has no owner.
         let snapshot = self.cuts.get(&id.cut).and_then(|cut| cut.snapshots.get(&id.number));
         if snapshot.is_some_and(|snapshot| ![user, UserId::NOBODY].contains(&snapshot.user)) {
             return Err(Error::denied("only the user that has opened a snapshot may close it"));
@@ -166,19 +171,19 @@ impl SnapshotRegistry {
         Ok(())
     }
 
-    /// A node still has its pins of a cut.
+    /// Records that `node` confirmed that it still holds its pins for `cut`.
     pub(super) fn confirm(&mut self, cut: CutName, node: NodeId, now: Time) {
         if let Some(confirmed) = self.cuts.get_mut(&cut).and_then(|cut| cut.confirmed.get_mut(&node)) {
             *confirmed = now;
         }
     }
 
-    /// Ends all snapshots of a cut.
+    /// Ends all snapshots that share `cut`, and releases its pins.
     pub(super) fn end_cut(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.end(cut, loss, |_, _| true, scope);
     }
 
-    /// Ends the snapshots of a cut that `picks` picks, and the cut's pins if no snapshot is left.
+    /// Ends the cut's snapshots for which `picks` returns `true`, and releases the cut's pins if no snapshots remain.
     fn end(
         &mut self,
         name: CutName,

@@ -1,6 +1,8 @@
-//! Makes this node's replica of a split child: by copying from the parent's checkpoints, or empty if it is too late.
+//! Creates this node's replica of a split's child shard, either by copying from the parent's checkpoints or, if it is
+//! too late for that, as an empty replica.
 //!
-//! The checkpoint thread does the copying. This file decides when, and creates the replica once its files are durable.
+//! The checkpoint thread does the copying. This module decides when to copy, and creates the replica once its files are
+//! durable.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +28,12 @@ use crate::{
     turn::{Context, io::Output},
 };
 
-/// What the steps of a split borrow from their node.
+/// The node state that the steps of a shard split borrow while they run.
 pub(crate) struct SplitScope<'a> {
     pub(crate) view: NodeView<'a>,
     pub(crate) replicas: &'a mut Replicas,
     pub(crate) lifecycle: &'a mut ReplicaLifecycle,
-    /// Bytes of data for which the disk has room.
+    /// Number of bytes of additional data that the node's disk can hold.
     pub(crate) usable_free_bytes: u64,
     pub(crate) outputs: &'a mut Vec<Output>,
 }
@@ -46,29 +48,30 @@ impl SplitScope<'_> {
     }
 }
 
-/// The reason for looking at the copy ahead of a cut.
+/// The event that triggered a check on the advance copy of a child shard's data, which is made before the split's cut.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyTrigger {
-    /// Any step of the split: a copy that is done is reported.
+    /// A regular step of the split, which only reports a finished copy.
     Step,
-    /// A rarer one: a copy that is lacking is begun too.
+    /// A less frequent retry step, which also starts the copy if there is none yet.
     Retry,
-    /// The parent has a newer checkpoint, which the copy follows.
+    /// The parent shard has a newer checkpoint, so the copy is brought up to date.
     NewCheckpoint,
 }
 
-/// The copies that this node has made for split children.
+/// Tracks the copies of parent shard data that this node makes for the child shards of splits.
 #[derive(Debug, Default)]
 pub(super) struct SplitCopies {
-    /// Replicas of children that are not cut off yet, for which this node has copied most already.
+    /// Child replicas whose data this node has mostly copied in advance of the split's cut, each with its shard id.
     ahead: BTreeMap<ReplicaId, ShardId>,
-    /// The map on which no replica is missing here.
+    /// The shard map version at which this node was found to have all of its replicas, or `None` if some may be
+    /// missing.
     complete_at: Option<MapVersion>,
 }
 
 impl SplitCopies {
-    /// Before the cut: copies what this node's replica of the child will hold, and tells the meta shard when that is
-    /// done.
+    /// Copies the data for this node's child replica in advance of the split's cut, and notifies the meta shard when
+    /// the copy is finished.
     pub(super) fn copy_ahead(
         &mut self,
         parent: ShardId,
@@ -79,8 +82,9 @@ impl SplitCopies {
         let node = scope.view.node;
         let (Some(to), Some(replica)) = (replica_on(node, split), scope.replicas.get(parent)) else { return };
 
-        // Once the parent is cut, the copy ahead has done its job. Before that, a finished copy is reported until the
-        // map shows it, and is made again for each new checkpoint so that little is left to copy after the cut.
+        // Once the parent has applied the cut, the advance copy no longer needs tracking. Until then, a finished copy
+        // is reported repeatedly until the shard map reflects it, and is refreshed for each new checkpoint so that
+        // little remains to copy after the cut.
         if replica.state().and_then(ShardState::arc).is_none_or(|arc| !arc.contains(split.cut)) {
             self.ahead.remove(&to);
         } else if self.ahead.contains_key(&to) && trigger != CopyTrigger::NewCheckpoint {
@@ -94,7 +98,7 @@ impl SplitCopies {
             }
         } else if trigger != CopyTrigger::Step
             && scope.has_free_space_for_half(replica)
-            // After a restart the parent's state may be from before the cut, although the child is here.
+            // After a restart, the parent's state may predate the cut even though the child replica already exists.
             && scope.is_wanted(split.child, to)
             && scope.lifecycle.begin_copy(to)
         {
@@ -103,17 +107,19 @@ impl SplitCopies {
         }
     }
 
-    /// The checkpoint thread has made a copy ahead.
+    /// Records that the checkpoint thread finished the advance copy for a child replica.
     pub(super) fn copied_ahead(&mut self, child: ShardId, replica: ReplicaId) {
         self.ahead.insert(replica, child);
     }
 
-    /// Forgets the copies for splits that are not on the map any more, and deletes those of splits that were given up.
-    /// A node that starts with an old map may make such a copy again after it has reported it as gone.
+    /// Stops tracking the copies of splits that are no longer in the shard map, and deletes the files of aborted
+    /// splits. A node that restarts with a stale map may recreate such a copy after it already reported the copy as
+    /// deleted.
     pub(super) fn forget_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
             let goes_on = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
-            // A child that has no row when its split ends was given up. Otherwise its replica has these files by now.
+            // If the child isn't in the shard map when its split ends, the split was aborted. Otherwise the child
+            // replica owns these files by now.
             if !goes_on && scope.view.map.row(*child).is_none() {
                 scope.lifecycle.delete_files(*replica, scope.outputs);
             }
@@ -121,12 +127,13 @@ impl SplitCopies {
         });
     }
 
-    /// After the cut: has the first checkpoints of a shard's children made. Returns whether a child still waits for a
-    /// confirmed checkpoint of the parent.
+    /// Starts creating the first checkpoint of each child shard that was cut from `parent`. Returns whether any child
+    /// is still waiting for a confirmed checkpoint of the parent.
     pub(super) fn copy_after_cut(parent: ShardId, scope: &mut SplitScope<'_>) -> bool {
         let Some(replica) = scope.replicas.get(parent) else { return false };
         let Some(state) = replica.state() else { return false };
-        // Only a checkpoint on which a majority agrees is copied: a damaged state must not found a new group.
+        // Only copy a checkpoint that a quorum agrees on, so that a new Raft group is never bootstrapped from corrupt
+        // state.
         let from = replica.id();
         let confirmed = replica.confirmed_index();
         let children = &state.header().offshoots;
@@ -142,7 +149,7 @@ impl SplitCopies {
         children.iter().any(|child| confirmed < Some(child.index))
     }
 
-    /// Creates the replica of a child whose first checkpoint is durable.
+    /// Creates this node's replica of a child shard, once the child's first checkpoint is durable.
     pub(super) fn create_child(
         child: ShardId,
         footer: Footer,
@@ -156,14 +163,15 @@ impl SplitCopies {
         let place = configuration.places().find(|place| place.node == cx.node);
         let Some(replica) = place.map(|place| place.replica) else { return };
 
-        // The copy has taken time, in which the child may have gone on without this replica.
+        // While the copy was running, the child shard may have moved on without this replica.
         if !is_wanted(child, replica, replicas, lifecycle, cx.map) {
             point!(SplitChildNotMade);
             return lifecycle.delete_files(replica, cx.outputs);
         }
         point!(SplitChildMade);
 
-        // The child's log goes on from the cut, as if it had a snapshot there. It has given no vote in that term.
+        // The child's Raft log starts at the cut, as if it had installed a snapshot at that index. It hasn't voted in
+        // that term.
         let boundary = Boundary { index, term, configuration };
         let hard_state = HardState { term, vote: ReplicaId(0), commit: index };
         let log = RecoveredShard { replica, hard_state, boundary: boundary.clone(), ..RecoveredShard::default() };
@@ -172,24 +180,25 @@ impl SplitCopies {
         let is_preferred = preferred.is_some_and(|place| place.node == cx.node);
         replicas.create(child, log, Some(boundary), cx, |replica, cx| {
             replica.load(cx);
-            // Callers of the upper half wait, so the child does not wait for an election timeout.
+            // Requests for the upper half are waiting, so campaign immediately instead of waiting for an election
+            // timeout.
             if is_preferred {
                 replica.campaign_first(cx.steady);
             }
         });
     }
 
-    /// Creates the replicas that this node came too late to copy. Each begins empty.
+    /// Creates empty replicas for the child shards that this node was too late to copy.
     ///
-    /// Such a replica was never here, so it has given no vote. Fewer than half of a shard's first replicas are missing
-    /// once the split is done, so those that begin empty can't elect one of themselves.
+    /// Such a replica never existed on this node, so it has never voted. Once a split is finished, fewer than half of
+    /// the child's initial replicas are missing, so the empty replicas can't elect a leader among themselves.
     pub(super) fn create_missing(&mut self, scope: &mut SplitScope<'_>) {
         let map = scope.view.map.map();
         let members = scope.view.members();
         debug_assert!(self.complete_at <= Some(map.version), "the version of the map only grows");
 
-        // A map on which no replica was missing needs no second look. A missing one resets this, so that the search
-        // repeats.
+        // Skip a map version that was already found to have no missing replicas. Finding a missing replica resets
+        // `complete_at`, so that the check is repeated.
         if self.complete_at == Some(map.version) {
             return;
         }
@@ -203,7 +212,8 @@ impl SplitCopies {
             }
 
             self.complete_at = None;
-            // Only the split that makes the shard counts. A later split of it may need this replica for its majority.
+            // Only wait for the split that creates this shard. A later split of the shard may need this replica for its
+            // quorum.
             let may_still_be_copied = members.splits.values().any(|split| split.child == row.shard)
                 || local_split_child(row.shard, scope.replicas).is_some()
                 || scope.lifecycle.is_copying(replica);
@@ -215,18 +225,19 @@ impl SplitCopies {
     }
 }
 
-/// The child's replica on a node.
+/// Returns the id of the child shard's replica on `node`, if the split places one there.
 fn replica_on(node: NodeId, split: &Split) -> Option<ReplicaId> {
     split.replicas.iter().find(|place| place.node == node).map(|place| place.replica)
 }
 
-/// A child whose parent has a replica here that still keeps the frozen half.
+/// Returns the split record for `child`, if a parent replica on this node still holds the child's frozen half of the
+/// data.
 fn local_split_child(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
     let mut children = replicas.iter().filter_map(Replica::state).flat_map(|state| &state.header().offshoots);
     children.find(|cut_off| cut_off.shard() == child)
 }
 
-/// Whether this node is to have the replica, and does not have it yet.
+/// Returns whether this node should have the given child replica and doesn't have it yet.
 fn is_wanted(
     child: ShardId,
     replica: ReplicaId,
@@ -234,7 +245,7 @@ fn is_wanted(
     lifecycle: &ReplicaLifecycle,
     map: &CheckedMap,
 ) -> bool {
-    // The child may have gone on to other replicas meanwhile.
+    // The child shard may have moved to other replicas in the meantime.
     let is_named = map.row(child).is_none() || map.replicas_of(child).any(|place| place.replica == replica);
     is_named
         && replicas.get(child).is_none()

@@ -1,7 +1,8 @@
-//! Chooses the moment at which the parent's leader proposes the cut.
+//! Decides when the parent shard's leader proposes a split's cut, the log entry that hands the upper half to the child.
 //!
-//! After the cut, callers of the upper half wait while the last changes are written to a checkpoint and copied. So the
-//! leader first has a few checkpoints made. Each takes less time than the one before, and so leaves less for the next.
+//! After the cut, requests for the upper half wait while the latest changes are checkpointed and copied. To shorten
+//! that wait, the leader first takes a few checkpoints. Each one finishes faster than the last, and so leaves less data
+//! for the next.
 
 use std::collections::BTreeMap;
 
@@ -12,31 +13,33 @@ use crate::model::{
     types::ShardId,
 };
 
-/// Ticks after which a step of a split that may have been lost is taken again.
+/// Number of ticks after which a split step is retried, in case it was lost.
 pub(super) const RETRY_TICKS: u64 = 10;
-/// Most checkpoints that a leader has made so that little is left to copy after the cut.
+/// Maximum number of checkpoints that a leader takes before a split's cut to reduce the data left to copy afterwards.
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
-/// Little is left if the memtable has at most one part in so many of its bound.
+/// A memtable is small enough for a split's cut if it is at most its size limit divided by this number.
 const SMALL_MEMTABLE_DIVISOR: usize = 32;
-/// And at most so many bytes, so that more memory does not make callers wait longer.
+/// Maximum size in bytes of a memtable that is small enough for a split's cut. This cap keeps a larger memory budget
+/// from making requests wait longer.
 const SMALL_MEMTABLE_BYTES_MAX: usize = 512 * 1024;
 
-/// The cuts that this node is about to propose, by their children.
+/// The split cuts that this node is about to propose, keyed by child shard.
 #[derive(Debug, Default)]
 pub(super) struct Cuts(BTreeMap<ShardId, PlannedCut>);
 
 #[derive(Debug)]
 struct PlannedCut {
-    /// The tick since which it may be proposed.
+    /// The tick at which the cut became eligible to be proposed.
     since: u64,
-    /// Checkpoints that were requested since then.
+    /// Number of checkpoints requested since the cut became eligible.
     checkpoints: u32,
-    /// The tick at which it is proposed again; 0 before the first time.
+    /// The tick at which the cut is proposed again, or 0 if it hasn't been proposed yet.
     next: u64,
 }
 
 impl Cuts {
-    /// Proposes the cut of a prepared split, unless a short wait would leave less to copy. `ticks` is the present tick.
+    /// Proposes the cut of a prepared split, unless waiting briefly would leave less data to copy. `ticks` is the
+    /// current tick count.
     pub(super) fn propose_when_due(&mut self, parent: ShardId, split: &Split, ticks: u64, scope: &mut SplitScope<'_>) {
         assert!(split.is_prepared(), "the meta shard may give up a split until a majority is ready");
         debug_assert!(scope.replicas.leading(parent).is_some(), "the parent's leader proposes the cut");
@@ -44,7 +47,7 @@ impl Cuts {
         let cut = self.0.entry(split.child).or_insert(PlannedCut { since: ticks, checkpoints: 0, next: 0 });
         let Some(replica) = scope.replicas.get_mut(parent).filter(|_| ticks >= cut.next) else { return };
 
-        // The wait has a bound: under steady writes the memtable may never get small.
+        // The wait is bounded, because under constant writes the memtable may never become small enough.
         if ticks - cut.since < settings.checkpoint_ticks / 2 && cut.next == 0 {
             let is_copying = split.replicas.iter().any(|place| scope.lifecycle.is_copying(place.replica));
             if is_copying || replica.is_checkpointing() {
@@ -58,12 +61,13 @@ impl Cuts {
             }
         }
 
-        // The proposal may be lost. A second one does no harm: the arc no longer has the position of the cut.
+        // The proposal may be lost, so it is retried. A duplicate is harmless, because the parent's arc no longer
+        // contains the cut position.
         cut.next = ticks + RETRY_TICKS;
         scope.replicas.queue(parent, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));
     }
 
-    /// Forgets the cuts of splits that are not on the map any more.
+    /// Discards the planned cuts of splits that are no longer in the shard map.
     pub(super) fn forget_ended(&mut self, members: &Members) {
         self.0.retain(|child, _| members.is_splitting(*child));
     }

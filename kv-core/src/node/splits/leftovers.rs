@@ -1,8 +1,10 @@
-//! Discards the records that a parent has left of a half that it gave up below level 3, or in a recovery.
+//! Deletes the records that remain in a parent shard after it gave up half of its arc, either below cluster level 3 or
+//! during a recovery.
 //!
-//! Records are ordered by key, not by position on the ring, so that half is no range that could be dropped. The leader
-//! has the checkpoint thread search the key index slice by slice, and proposes the keys that it finds. Since they go by
-//! entries of the log, all replicas keep the same digest.
+//! Records are sorted by key rather than by hash ring position, so that half isn't a contiguous range that could be
+//! dropped. Instead, the checkpoint thread on the leader scans the key index one slice at a time, and the leader
+//! proposes discarding the keys that it finds. The deletions go through the Raft log, so all replicas keep the same
+//! digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,26 +21,27 @@ use crate::{
     turn::io::Output,
 };
 
-/// The searches for leftover records in the shards that this node leads.
+/// Tracks the scans for records left over from splits, in the shards that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     searches: BTreeMap<ShardId, Search>,
-    /// Replicas in which the checkpoint thread reads a slice. A new search must not take the answer for its own.
+    /// Replicas for which the checkpoint thread is currently reading a slice. A new search waits for that read, so that
+    /// it doesn't mistake the result for its own.
     reading: BTreeSet<ReplicaId>,
 }
 
 #[derive(Debug)]
 struct Search {
-    /// The splits whose records are searched were settled up to this index.
+    /// The search covers the splits that were settled up to this log index.
     since: LogIndex,
-    /// The leader's term. Commands of an earlier one may be lost.
+    /// The leader's term when the search started. Commands proposed in an earlier term may have been lost.
     term: Term,
-    /// The first key of the next slice; `None` while the checkpoint thread reads one.
+    /// The first key of the next slice to scan, or `None` while the checkpoint thread is reading a slice.
     next: Option<Bytes>,
 }
 
 impl Leftovers {
-    /// Begins a search if the shard has leftover records, once the key index has all of them.
+    /// Starts a search if the shard has records left over from a split and all of them have reached the key index.
     pub(super) fn begin_search(&mut self, shard: ShardId, replicas: &Replicas) {
         let Some(leader) = replicas.leading(shard) else { return };
         let since = leader.state().map_or(LogIndex(0), |state| state.header().strays_since);
@@ -48,7 +51,7 @@ impl Leftovers {
         }
     }
 
-    /// Has the next slice of each search read: one a tick, so that callers don't notice.
+    /// Schedules a read of the next slice for each search. Reading only one slice per tick keeps clients from noticing.
     pub(super) fn tick(&mut self, replicas: &Replicas, outputs: &mut Vec<Output>) {
         self.reading.retain(|reading| replicas.shard_of(*reading).is_some());
         self.searches.retain(|shard, search| {
@@ -58,7 +61,7 @@ impl Leftovers {
             let Some(state) = leader.state() else { return false };
 
             if let Some(from) = search.next.take() {
-                // The records of children that are not settled yet are no leftovers: a node may still copy them.
+                // Records of unsettled child shards aren't leftovers, because a node may still need to copy them.
                 let StateHeader { arc, offshoots, dropped, .. } = state.header();
                 let header = StateHeader {
                     arc: *arc,
@@ -77,7 +80,8 @@ impl Leftovers {
         });
     }
 
-    /// The checkpoint thread has found these keys in a slice. The next slice begins at `next`; `None` after the last.
+    /// Proposes discarding the leftover `keys` that the checkpoint thread found in one slice. `next` is the first key
+    /// of the next slice, or `None` if this was the last slice.
     pub(super) fn handle_search_result(
         &mut self,
         shard: ShardId,
@@ -87,7 +91,7 @@ impl Leftovers {
         replicas: &mut Replicas,
     ) {
         self.reading.remove(&replica);
-        // The leadership may have ended, or the replica been replaced, while the slice was read.
+        // The replica may have lost leadership or been replaced while the slice was being read.
         if replicas.leading(shard).is_none_or(|leader| leader.id() != replica) {
             return;
         }
@@ -98,7 +102,7 @@ impl Leftovers {
         search.next = next;
         point!(LeftoversDiscarded if !keys.is_empty());
         if !keys.is_empty() && !replicas.queue(shard, Command::Discard(keys)) {
-            // Too many commands wait. The next search begins anew, and finds these keys again.
+            // The command queue is full. The next search starts from the beginning and finds these keys again.
             self.searches.remove(&shard);
         } else if is_last {
             self.searches.remove(&shard);

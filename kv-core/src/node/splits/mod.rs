@@ -1,12 +1,13 @@
-//! Splits a shard in two while it serves: this node's part in that.
+//! The node's side of splitting a shard in two while the shard keeps serving requests.
 //!
-//! The *parent* keeps the lower half of its arc, and a new Raft group, the *child*, gets the upper half. The child's
-//! replicas are on the parent's nodes, so no data crosses the network: each node copies from its own checkpoints.
+//! The *parent* keeps the lower half of its arc of the hash ring, and a new Raft group, the *child*, gets the upper
+//! half. The child's replicas are on the same nodes as the parent's, so no data crosses the network: each node copies
+//! from its own checkpoints.
 //!
 //! # The protocol
 //!
-//! Three logs take part, and no entry is atomic over two of them. So each step is one entry in one log, and whoever
-//! sees that entry applied takes the next step.
+//! Three Raft logs are involved, and no entry is atomic across two of them. Each step is therefore a single entry in a
+//! single log, and whichever node observes that entry being applied takes the next step.
 //!
 //! ```text
 //! meta shard              parent's leader             each node of the parent
@@ -20,38 +21,39 @@
 //!   |-- the split is done ------>| 6 Drop ----------------->| 7 merges its base
 //! ```
 //!
-//! 1. The meta shard draws the position of the cut and all ids, once. Each node copies the upper half ahead
-//!    ([`copies`]), so that the child can serve soon after the cut, however large it is.
-//! 2. The parent's leader proposes the cut ([`cuts`]). From that index on the parent refuses the upper half, and its
-//!    records there change no more. Callers of that half wait until the child has a leader.
-//! 3. Each node makes the child's first checkpoint from a confirmed checkpoint of the parent that has the cut. Since
-//!    the upper half is frozen, all come to the same state, whichever checkpoint they use.
-//! 4. The meta shard hears of the cut. Only now does the map send callers to the child.
-//! 5. The child's leader commits an entry of its term. That proves that a majority of the child's replicas exists.
-//! 6. Only then does the parent give up the frozen half, by one entry ([`settling`]).
-//! 7. Each node merges the parent's files into a base without that half. Below level 3 the parent's leader finds the
-//!    records instead, and has them discarded ([`leftovers`]).
+//! 1. The meta shard chooses the cut position and all ids, exactly once. Each node copies the upper half in advance
+//!    ([`copies`]), so that the child can serve requests soon after the cut regardless of its size.
+//! 2. The parent's leader proposes the cut ([`cuts`]). From that index on, the parent rejects requests for the upper
+//!    half, and its records in that half are frozen. Those requests wait until the child has a leader.
+//! 3. Each node creates the child's first checkpoint from a confirmed parent checkpoint that includes the cut. Because
+//!    the upper half is frozen, all nodes end up with the same state, whichever checkpoint they use.
+//! 4. The meta shard is notified of the cut. Only then does the shard map route clients to the child.
+//! 5. The child's leader commits an entry in its own term, which proves that a quorum of the child's replicas exists.
+//! 6. Only then does the parent drop the frozen half, with a single entry ([`settling`]).
+//! 7. Each node compacts the parent's files into a base file without that half. Below cluster level 3, the parent's
+//!    leader instead finds the records and proposes discarding them ([`leftovers`]).
 //!
 //! # If a node crashes
 //!
-//! Nothing in this folder is stored. Every few ticks each node derives its next step from the map and from the states
-//! of its replicas, and each step may be taken twice. So a restart, a new leader and a lost message are all the same
-//! case.
+//! These modules persist no state. Every few ticks, each node derives its next step from the shard map and the state of
+//! its replicas, and every step is idempotent. A restart, a leader change and a lost message are therefore all handled
+//! the same way.
 //!
-//! - **During a copy**: files count for nothing until the log has the record that creates the replica. The next copy
+//! - **During a copy**: the files are ignored until the WAL contains the record that creates the replica. The next copy
 //!   removes them.
-//! - **Between the cut and `Divide`**: the map is old, but it is only a hint. The parent's own state refuses the upper
-//!   half. Any leader of the parent sees the cut there, and reports it.
+//! - **Between the cut and `Divide`**: the shard map is stale, but it is only a hint. The parent's own state rejects
+//!   the upper half. Any leader of the parent finds the cut in that state and reports it.
 //! - **Before its child replica exists**: the parent keeps the frozen half until step 6, so the node copies it after
-//!   its restart.
-//! - **If it stays down past step 6**: the node creates an empty replica, which gets a snapshot from the child's
-//!   leader. By step 5 such nodes are a minority, so they can't elect one of themselves.
-//! - **Before its merge**: the headers of its files show that the base is from before the drop, so the merge is due.
-//! - **While leftovers are discarded**: the parent's state says that some are left until the search has ended. The
-//!   next leader searches anew.
+//!   restarting.
+//! - **If it stays down past step 6**: the node creates an empty replica, which receives a snapshot from the child's
+//!   leader. Step 5 ensures that such nodes are a minority, so they can't elect a leader among themselves.
+//! - **Before its compaction**: the file headers show that the base file predates the drop, so the compaction is still
+//!   due.
+//! - **While leftovers are being discarded**: the parent's state records that leftovers exist until the search
+//!   finishes. The next leader restarts the search.
 //!
-//! A message for a child that is not here yet never creates it. An empty replica could vote, and the copy would then
-//! replace it with one that does not know of the vote.
+//! A message addressed to a child replica that doesn't exist yet never creates that replica. An empty replica could
+//! vote, and the copy would then replace it with a replica that has no record of the vote.
 
 mod copies;
 mod cuts;
@@ -81,10 +83,10 @@ use crate::{
     turn::Context,
 };
 
-/// Ticks between two steps of each split on the map.
+/// Number of ticks between attempts to advance each split in the shard map.
 const STEP_TICKS: u64 = 2;
 
-/// The splits under way at this node.
+/// Drives this node's part in all shard splits that are in progress.
 #[derive(Debug, Default)]
 pub(super) struct Splits {
     ticks: u64,
@@ -95,7 +97,7 @@ pub(super) struct Splits {
 }
 
 impl Splits {
-    /// Takes the steps that are this node's to take.
+    /// Performs any split steps that are due on this node.
     pub(super) fn tick(&mut self, scope: &mut SplitScope<'_>) {
         self.ticks += 1;
         let members = scope.view.members();
@@ -106,7 +108,7 @@ impl Splits {
         }
 
         if self.is_retry_tick() {
-            // The map may be past a split that a replica here is not past, so the states are asked too.
+            // The shard map may have finished a split that a local replica hasn't, so also check the replica states.
             let has_split = |header: &StateHeader| !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
             let is_parent = |replica: &&Replica| replica.state().is_some_and(|state| has_split(state.header()));
             let parents: Vec<ShardId> = scope.replicas.iter().filter(is_parent).map(Replica::shard).collect();
@@ -125,12 +127,12 @@ impl Splits {
         self.leftovers.tick(scope.replicas, scope.outputs);
     }
 
-    /// Whether steps that may have been lost are taken again at this tick.
+    /// Returns whether this is a tick on which possibly lost split steps are retried.
     fn is_retry_tick(&self) -> bool {
         self.ticks.is_multiple_of(RETRY_TICKS)
     }
 
-    /// Steps 1 to 5 of a split that is on the map.
+    /// Advances a split that is listed in the shard map, covering steps 1 to 5 of the protocol.
     fn step(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
         let child = split.child;
         let view = scope.view;
@@ -143,9 +145,10 @@ impl Splits {
         if let Some(leader) = scope.replicas.leading(parent)
             && let Some(arc) = leader.state().and_then(ShardState::arc)
         {
-            // The parent's own arc says whether it is cut, not the map: the map hears of the cut later.
+            // Use the parent's own arc to determine whether the cut happened. The shard map is only updated later.
             if arc.contains(split.cut) {
-                // A leader without room will not get ready, and a prepared split holds up all moves of its shard.
+                // A leader without enough disk space will never become ready, and a prepared split blocks all moves of
+                // its shard, so don't wait for it.
                 let is_ready = split.ready.contains(&view.node) || !scope.has_free_space_for_half(leader);
                 if is_ready && split.is_prepared() && leader.may_split(split) {
                     self.cuts.propose_when_due(parent, split, self.ticks, scope);
@@ -155,17 +158,20 @@ impl Splits {
             }
         }
 
-        // The child's leader reports this, not the parent's: only a commit in the child proves that it has a majority.
+        // The child's leader reports this rather than the parent's, because only a commit in the child proves that it
+        // has a quorum.
         let leader = scope.replicas.leading(child);
         if is_on_map && leader.is_some_and(|leader| leader.state().is_some() && leader.has_committed_in_term()) {
             meta::report(ClusterCommand::Settle { shard: parent, child }, scope.replicas, view, scope.outputs);
         }
     }
 
-    /// Step 3, for all children that were cut off a shard.
+    /// Starts creating the local replicas of all child shards that were cut from `parent` (step 3 of the split
+    /// protocol).
     fn make_children(&self, parent: ShardId, scope: &mut SplitScope<'_>) {
         let awaits_checkpoint = SplitCopies::copy_after_cut(parent, scope);
-        // A replica that was busy has skipped the mark of the split. The next one that is due may be a minute away.
+        // A busy replica may have skipped the split's checkpoint mark, and the next regular checkpoint could be a
+        // minute away.
         if awaits_checkpoint
             && self.is_retry_tick()
             && let Some(replica) = scope.replicas.get_mut(parent).filter(|replica| !replica.is_writing_checkpoint())
@@ -175,7 +181,7 @@ impl Splits {
         }
     }
 
-    /// A checkpoint of a shard is confirmed: the copies for its children follow it.
+    /// Updates or starts the copies for a shard's split children after one of its checkpoints is confirmed.
     pub(super) fn checkpoint_confirmed(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         if let Some(split) = scope.view.members().splits.get(&parent) {
             self.copies.copy_ahead(parent, split, CopyTrigger::NewCheckpoint, scope);
@@ -183,7 +189,8 @@ impl Splits {
         self.make_children(parent, scope);
     }
 
-    /// Takes the checkpoint thread's report on a copy, a sum or leftover records.
+    /// Handles a checkpoint thread event about a split: the result of a copy, of summing a child's records, or of a
+    /// search for leftover records.
     pub(super) fn checkpoint_event(
         &mut self,
         event: CheckpointEvent,

@@ -1,8 +1,9 @@
-//! Has the parent give up the half of a child that goes on by itself.
+//! Makes a parent shard drop a child's half of the data once the child is running independently.
 //!
-//! The leader has the checkpoint thread sum the half, and proposes one `Drop` with the result. The half is frozen, so
-//! every confirmed checkpoint that has the cut gives the same sum, on any node and in any term. Below level 3 the leader
-//! proposes `Settle`, which leaves the records to [`super::leftovers`].
+//! The checkpoint thread on the leader sums up the records in that half, and the leader proposes a single `Drop` with
+//! the result. The half is frozen, so every confirmed checkpoint that includes the cut gives the same sum, on any node
+//! and in any term. Below cluster level 3, the leader proposes `Settle` instead, which leaves the records for
+//! [`super::leftovers`] to delete.
 
 use std::collections::BTreeMap;
 
@@ -19,24 +20,27 @@ use crate::{
     turn::io::Output,
 };
 
-/// The last sum that each parent's replica here has requested; `None` while the checkpoint thread reads.
+/// Drops finished split children from their parent shards. For each local parent replica, stores the last requested sum
+/// of a child's records, or `None` while the checkpoint thread is still computing it.
 #[derive(Debug, Default)]
 pub(super) struct ChildSettler(BTreeMap<ReplicaId, Option<DroppedChild>>);
 
 impl ChildSettler {
-    /// Takes the next step for the oldest such child, if this node leads the parent.
+    /// Takes the next step towards dropping the oldest independently running child from `parent`. Does nothing unless
+    /// this node leads the parent.
     pub(super) fn settle_child(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         let Some(leader) = scope.replicas.leading(parent) else { return };
         let Some(state) = leader.state() else { return };
-        // A child that has a row and no split is past step 5. Without the row, the map may be from before step 1.
+        // A child that is in the shard map and has no pending split is past step 5. If the child isn't in the map, the
+        // map may predate step 1.
         let goes_on = |child: &&SplitChild| {
             scope.view.map.row(child.shard()).is_some()
                 && !scope.view.members().splits.values().any(|split| split.child == child.shard())
         };
         let Some(child) = state.header().offshoots.iter().find(goes_on) else { return };
 
-        // Below the level of `Drop` no sum is needed. Otherwise the leader waits for a confirmed checkpoint that has
-        // the cut, has the half summed there, and proposes the `Drop` at a later call.
+        // Below the cluster level that supports `Drop`, no sum is needed. Otherwise, wait for a confirmed checkpoint
+        // that includes the cut, request the sum from it, and propose `Drop` in a later call.
         let command = match self.0.get(&leader.id()) {
             _ if !state.header().may_drop() => Command::Settle(child.shard()),
             Some(Some(summed)) if summed.shard == child.shard() => Command::Drop(Box::new(*summed)),
@@ -51,7 +55,8 @@ impl ChildSettler {
         scope.replicas.queue(parent, command);
     }
 
-    /// Takes the checkpoint thread's sum. Without one, the next step requests it again.
+    /// Stores the sum of a child's records that the checkpoint thread computed. If `child` is `None`, the next step
+    /// requests the sum again.
     pub(super) fn record_sum(&mut self, replica: ReplicaId, child: Option<DroppedChild>) {
         match child {
             Some(_) => self.0.insert(replica, child),
@@ -59,7 +64,7 @@ impl ChildSettler {
         };
     }
 
-    /// Forgets the sums of replicas that are gone.
+    /// Discards the stored sums of replicas that no longer exist on this node.
     pub(super) fn forget_removed(&mut self, replicas: &Replicas) {
         self.0.retain(|replica, _| replicas.shard_of(*replica).is_some());
     }

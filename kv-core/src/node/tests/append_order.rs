@@ -1,4 +1,4 @@
-//! A shard's appends to a follower keep their order, although long ones take another connection.
+//! Tests that a shard's appends reach a follower in order, even though large appends use a separate connection.
 
 use super::*;
 use crate::turn::message::{Lane, MAIN_LANE_BYTES_MAX};
@@ -16,7 +16,7 @@ fn block_bulk_lane(cluster: &mut Cluster) {
     cluster.delay(|_, message| message.lane() == Lane::Bulk);
 }
 
-/// The indexes of the entries that wait on the way to a node.
+/// Returns the log indexes of the entries in the delayed messages to `node`.
 fn delayed_entries(cluster: &Cluster, node: NodeId) -> Vec<u64> {
     let inputs = cluster.hooks.delayed.iter().filter(|(to, _)| *to == node);
     let entries = inputs.flat_map(|(_, input)| match input {
@@ -41,11 +41,12 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
     for _ in 0..40 {
         start_put(&mut cluster, "a", 1);
     }
-    // raft answers the heartbeat of a follower that lags with an empty append, which must not overtake either.
+    // Raft responds to a lagging follower's heartbeat response with an empty append, which must not overtake the others
+    // either.
     cluster.run_ticks(4);
     assert_eq!(delayed_entries(&cluster, follower), Vec::from_iter(first..=last(&cluster, leader)));
 
-    // The long append is acknowledged, but ten short ones are still under way.
+    // The large append gets acknowledged while ten small ones are still in flight.
     for (to, input) in cluster.hooks.delayed.drain(..31).collect::<Vec<_>>() {
         cluster.push_input(to, input);
     }

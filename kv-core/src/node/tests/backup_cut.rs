@@ -1,4 +1,5 @@
-//! The cut of a backup waits as long as checkpoints end, and its hold fits the way to the leaders.
+//! Tests that a backup cut keeps waiting as long as checkpoints keep finishing, and that its write hold adapts to the
+//! round trip time to the leaders.
 
 use super::*;
 use crate::{
@@ -14,12 +15,12 @@ const NODE: NodeId = NodeId(1);
 const SECOND: u64 = 1_000_000;
 const TICKS_IN_A_SECOND: u64 = 20;
 
-/// An operator, and a cluster of one node with six shards.
+/// Simulates an operator's backup client running against a single-node cluster with six shards.
 struct Operator {
     cluster: Cluster,
-    /// The seconds that a step takes to reach the node.
+    /// Returns how many seconds a given backup step takes to reach the node.
     delay: fn(BackupStep) -> u64,
-    /// A slow disk ends one checkpoint in so many seconds.
+    /// Number of seconds that the simulated slow disk takes to finish each checkpoint.
     checkpoint_seconds: u64,
     seconds: u64,
 }
@@ -29,7 +30,8 @@ impl Operator {
         Self { cluster: Cluster::start(1, 6, &Settings::default()), delay: |_| 0, checkpoint_seconds: 1, seconds: 0 }
     }
 
-    /// The same below the level at which the nodes run the cut, so that the operator's steps hold the writes.
+    /// Creates a fixture whose backup steps are delayed. The cluster runs below the level at which nodes coordinate the
+    /// cut themselves, so the operator's steps control the write hold.
     fn with_delay(delay: fn(BackupStep) -> u64) -> Self {
         let settings = Settings { level: Level::FOURTH, ..Settings::default() };
         Self { cluster: Cluster::start(1, 6, &settings), delay, ..Self::new() }
@@ -96,7 +98,7 @@ fn a_cut_waits_for_checkpoints_that_take_minutes_together() {
     operator.run(&mut cut, 1).unwrap();
     assert!(operator.seconds >= 7 * 25);
 
-    // The shard that was ready first has kept its files all the time.
+    // Even the shard that was ready first must have kept its files throughout.
     for &shard in cut.complete().unwrap().keys() {
         let renew = Operation::Backup(Box::new(BackupRequest::Step(CutId(1), BackupStep::Renew)));
         operator.cluster.answer(NODE, shard, renew).unwrap();

@@ -1,4 +1,4 @@
-//! Followers that have lost their leader agree on one candidate, without waiting for a timeout.
+//! Tests that followers who lose their leader agree on one candidate without waiting for an election timeout.
 
 use super::*;
 
@@ -6,8 +6,9 @@ fn role(cluster: &Cluster, node: NodeId, shard: ShardId) -> Role {
     cluster.nodes[&node].shard_status(shard).unwrap().role
 }
 
-/// Three of five replicas lose their leader, so a winner needs all their votes. One is behind, and one is slow.
-/// `slow` and `rival` are positions among the followers.
+/// Runs an election in which only three of five replicas detect the loss of the leader, so the winner needs all three
+/// votes. One of the three has a shorter log and one is slow. `slow` and `rival` are indexes into the list of
+/// followers.
 fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     let mut cluster = Cluster::bootstrap(None, 5, 1, 5, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
@@ -21,7 +22,8 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     cluster.settle();
     cluster.nodes.get_mut(&slow).unwrap().environment.pressure.set_slow(true);
 
-    // The shorter log makes the slow replica campaign. The fourth follower still trusts the leader, and ignores that.
+    // The other candidate's log is shorter, so the slow replica campaigns too. The fourth follower still considers the
+    // leader alive and ignores the requests.
     let loss = Input::Contact { peer: leader, level: None };
     cluster.hooks.silent = Some(leader);
     cluster.delay(move |to, _| to == rival);
@@ -30,7 +32,7 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     cluster.settle();
     assert_eq!(role(&cluster, slow, shard), Role::PreCandidate);
 
-    // The rival campaigns before it hears the others, so its request and that of the slow replica cross.
+    // The rival campaigns before receiving anything from the others, so its vote request crosses the slow replica's.
     cluster.push_input(rival, loss);
     cluster.end_delay();
     cluster.settle();
@@ -41,7 +43,8 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
 
 #[test]
 fn a_slow_replica_that_campaigns_does_not_yield_to_one_that_yields_to_it() {
-    // The two could yield to each other only if the slow one has the higher hash, which it has in one of these runs.
+    // The two could only yield to each other if the slow replica has the higher hash, which is the case in one of these
+    // two runs.
     elect_with_a_slow_candidate(0, 1);
     elect_with_a_slow_candidate(1, 0);
 }

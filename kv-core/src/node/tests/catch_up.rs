@@ -1,10 +1,10 @@
-//! A node that was away knows when it has caught up, and not before.
+//! Tests that a node that was unreachable reports having caught up only once it really has.
 
 use super::*;
 
 #[test]
 fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_without_it() {
-    // It applies one entry a turn, so that there is a time in which it serves and lags.
+    // Apply only one entry per turn, so that there is a period in which the node is serving but still lagging.
     let settings = Settings { apply_bytes_max: 1, ..Settings::default() };
     let away = NodeId(3);
     let mut cluster = Cluster::start_without(Some(away), 3, 1, &settings);

@@ -1,5 +1,5 @@
-//! A clock that goes back: ages known by it are forgotten, and no request gets less or more time for it. And a deadline
-//! that has passed.
+//! Tests that when the clock goes backwards, ages measured with it are discarded and requests get neither more nor less
+//! time. Also tests a request whose deadline has already passed.
 
 use super::*;
 use crate::points::{self, Point};
@@ -13,11 +13,12 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
     let bounded = || get("a", Consistency::Bounded { age_micros_max: 1_000_000 });
     assert_eq!(value_of(&cluster.answer(follower, shard, bounded())).as_deref(), Some("1"));
     cluster.run_ticks(100);
-    // Back to before the probe was sent: by the clock alone the state would be fresh for another five seconds.
+    // Rewind to before the ReadIndex request was sent. Judging by the clock alone, the state would be fresh for another
+    // five seconds.
     cluster.now = Time(cluster.now.0 - 5_100_000);
     cluster.answer(leader, shard, put(write("a", "2"), Durability::Sync)).unwrap();
     assert_eq!(value_of(&cluster.answer(follower, shard, bounded())).as_deref(), Some("2"));
-    // A read that can't be answered, with a deadline two seconds away.
+    // Issue a read that can't be served, with its deadline still a few seconds away.
     cluster.hooks.silent = Some(follower);
     cluster.run_ticks(30);
     let waiting = cluster.ask(follower, shard, bounded());
@@ -31,7 +32,7 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
 fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    // No follower hears it, so that nothing is committed.
+    // Isolate the leader, so that nothing can commit.
     cluster.hooks.silent = Some(leader);
     let early = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
     cluster.settle();
@@ -49,7 +50,7 @@ fn a_request_whose_deadline_has_passed_is_not_looked_at() {
     let (shard, node) = cluster.place(&key("a"));
     let _before = points::take();
     let id = cluster.ask(node, shard, put(write("a", "late"), Durability::Sync));
-    // The shell gives it back before; here it is given to the node.
+    // The server would reject an expired request earlier, but here it is passed to the node.
     cluster.now = cluster.now.plus_micros(5_000_000);
     cluster.settle();
     let error = cluster.hooks.replies[&id].clone().unwrap_err();

@@ -1,4 +1,4 @@
-//! The cluster of these tests: nodes in lock step, whose messages a test can drop or delay.
+//! The test cluster: nodes that run in lockstep, with hooks to drop or delay their messages.
 
 use std::{
     cell::Cell,
@@ -15,17 +15,17 @@ use crate::{
     turn::io::Fetch,
 };
 
-/// Picks messages by their receiver and their contents.
+/// A predicate that selects peer messages by their receiver and contents.
 type Filter = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
 #[derive(Clone, Default)]
 pub(super) struct MemoryStore {
     trees: MemoryTrees,
-    /// Whether lookups of keys miss.
+    /// Whether key lookups report a cache miss.
     pub(super) is_cold: Rc<Cell<bool>>,
-    /// Lookups of keys that would have waited for the disk.
+    /// Number of key lookups that would have blocked on the disk.
     pub(super) waits: Rc<Cell<usize>>,
-    /// The replaced files that pins are said to keep.
+    /// The replaced files that the store reports as retained by pins.
     pub(super) replaced: Rc<Cell<Replaced>>,
 }
 
@@ -77,40 +77,41 @@ impl StateStore for MemoryStore {
 
 pub(super) type Cluster = LockStep<TestHooks>;
 
-/// The faults that a test has set, and what the nodes have put out.
+/// The faults injected by a test, and the outputs collected from the nodes.
 #[derive(Default)]
 pub(super) struct TestHooks {
     pub(super) replies: BTreeMap<RequestId, Result<Answer, Error>>,
-    /// The id of the last request.
+    /// The id of the most recently issued request.
     pub(super) next: u64,
     pub(super) checkpoints: usize,
-    /// Tables given back to be freed.
+    /// Number of memtables that the nodes handed to the checkpoint thread to be freed.
     pub(super) freed: usize,
-    /// Whether pins may share those tables.
+    /// Whether snapshot pins may still share the memtables that are handed over to be freed.
     pub(super) has_pins: bool,
-    /// A node whose messages are lost, those to it as well.
+    /// An isolated node. All messages to and from it are dropped.
     pub(super) silent: Option<NodeId>,
-    /// Two nodes whose messages to each other are lost.
+    /// A pair of nodes with a broken link. Messages between them are dropped in both directions.
     pub(super) cut: Option<[NodeId; 2]>,
-    /// The messages that it picks wait in `delayed`, with their receivers.
+    /// Selects the messages to hold back. They are stored in `delayed` along with their receivers.
     delays: Option<Filter>,
     pub(super) delayed: Vec<(NodeId, Input)>,
-    /// A node that is never told to campaign, and when it should have been.
+    /// A node whose incoming `TimeoutNow` messages are dropped. The time of each dropped message is recorded in
+    /// `told_to_campaign`.
     pub(super) ignores_timeout_now: Option<NodeId>,
     pub(super) told_to_campaign: Vec<Time>,
-    /// Reports on marks that were made up.
+    /// Number of fake checkpoint mark reports that the test has injected.
     pub(super) next_told: u64,
-    /// Why messages of peers were refused.
+    /// The reason for each peer message that a node rejected.
     pub(super) refused: Vec<MessageRefusal>,
-    /// Whether nodes take a turn only for an input.
+    /// Whether nodes only run an event loop turn when they have an input.
     pub(super) waits_for_inputs: bool,
-    /// Fetches that the test has not given back.
+    /// Disk fetches that the test hasn't completed yet.
     pub(super) fetches: Vec<Fetch>,
-    /// With a slow disk: the checkpoints that wait for it, each with its events.
+    /// If set, simulates a slow disk. Holds the completion events of each checkpoint that is still being written.
     pub(super) unwritten: Option<VecDeque<Vec<Input>>>,
-    /// Such events that the next turn gets.
+    /// Completion events of slow checkpoints, to be delivered in the next event loop turn.
     written: Vec<Input>,
-    /// Jobs that a healthy cluster asks for none of.
+    /// Checkpoint jobs of the kinds that a healthy cluster never requests.
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
 
@@ -188,12 +189,12 @@ impl Cluster {
         Self::start_without(None, count, shards, settings)
     }
 
-    /// A cluster that one of its nodes can't reach yet.
+    /// Starts a cluster in which the node `silent`, if given, is isolated from the start.
     pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
         Self::bootstrap(silent, count, shards, 3, settings)
     }
 
-    /// A cluster with so many nodes, shards, and replicas of each shard.
+    /// Bootstraps a cluster with `count` nodes, `shards` shards and `replication` replicas per shard.
     pub(super) fn bootstrap(
         silent: Option<NodeId>,
         count: u64,
@@ -207,7 +208,8 @@ impl Cluster {
         cluster
     }
 
-    /// Tells all nodes that their peers have this build, and lets the cluster and its shards reach the newest level.
+    /// Notifies every node that its peers support the newest feature level, then runs until the cluster and its shards
+    /// have upgraded to it.
     pub(super) fn raise_level(&mut self) {
         let level = Level::NEWEST;
         for (node, inputs) in &mut self.inputs {
@@ -218,18 +220,18 @@ impl Cluster {
         assert!(self.nodes.values().all(|node| node.map().members.level == level));
     }
 
-    /// Lets the slow disk of a cluster's only node end its oldest checkpoint.
+    /// Completes the oldest pending checkpoint on the simulated slow disk of a single-node cluster.
     pub(super) fn end_a_checkpoint(&mut self) {
         let oldest = self.hooks.unwritten.as_mut().and_then(VecDeque::pop_front);
         self.hooks.written.extend(oldest.into_iter().flatten());
     }
 
-    /// Keeps the messages back that `picks` picks, from now on.
+    /// Starts holding back all peer messages for which `picks` returns `true`.
     pub(super) fn delay(&mut self, picks: impl Fn(NodeId, &PeerMessage) -> bool + 'static) {
         self.hooks.delays = Some(Box::new(picks));
     }
 
-    /// Keeps no more messages back. The next turns get those that have waited.
+    /// Stops holding back messages, and queues the delayed ones for delivery in the next event loop turns.
     pub(super) fn end_delay(&mut self) {
         self.hooks.delays = None;
         for (to, input) in std::mem::take(&mut self.hooks.delayed) {

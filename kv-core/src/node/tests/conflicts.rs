@@ -1,4 +1,4 @@
-//! Conflicts tell of the entry that they met.
+//! Tests that a conflict error returns the entry that caused the conflict.
 
 use super::*;
 
@@ -43,7 +43,8 @@ fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_pl
         let (current, entry) = conflict_details(&cluster.answer(leader, shard, absent("a", true, Some(stamp))));
         assert_eq!((current, entry.is_some()), (Some(Revision(1)), is_still_there));
     }
-    // Both in one entry of the log: when the answer is made, the second has changed what the first met.
+    // Both writes share one log entry, so by the time the response is built, the second write has replaced the value
+    // that the first conflicted with.
     let conflict = cluster.ask(leader, shard, absent("a", true, None));
     cluster.ask(leader, shard, put(write("a", "newest"), Durability::Sync));
     cluster.settle();

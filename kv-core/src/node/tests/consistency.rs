@@ -1,7 +1,8 @@
-//! The verdicts of a replica on the reports of others on their states, and the answers to requests that wait for its
-//! own.
+//! Tests how a replica reacts to other replicas' checkpoint digests, and how it responds to requests that are waiting
+//! on its own state.
 //!
-//! The reports are made up here. The simulator shows real ones, with all that can go wrong meanwhile.
+//! These tests use fake digest reports. The simulator covers real ones, along with the faults that can occur in
+//! between.
 
 use super::*;
 use crate::{
@@ -11,7 +12,8 @@ use crate::{
 
 const OTHER: Digest = Digest(77);
 
-/// Three nodes whose first shard has a confirmed checkpoint.
+/// Starts a three-node cluster whose first shard has a confirmed checkpoint. Returns the cluster, the shard and its
+/// leader.
 fn marked() -> (Cluster, ShardId, NodeId) {
     let settings = Settings { checkpoint_ticks: 10, ..Settings::default() };
     let mut cluster = Cluster::start(3, 1, &settings);
@@ -26,8 +28,8 @@ fn marked() -> (Cluster, ShardId, NodeId) {
     (cluster, shard, leader)
 }
 
-/// A node says that it holds these, as if it had been started again; its true reports are taken for those of a further
-/// start.
+/// Injects a fake report that node `from` has the given checkpoints. The report looks as if the node had restarted, and
+/// its later real reports are treated as coming from yet another restart.
 fn report_checkpoints(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, checkpoints: Vec<MarkDigest>) {
     deliver_report(cluster, to, from, shard, MarkReport { checkpoints, ..MarkReport::default() });
 }
@@ -52,11 +54,11 @@ fn outcome(cluster: &Cluster, id: RequestId) -> (ErrorKind, Outcome) {
 #[test]
 fn whoever_waits_is_answered_when_the_state_goes() {
     let (mut cluster, shard, leader) = marked();
-    // The state moves on past the newest mark.
+    // Advance the state past the newest checkpoint mark.
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
     cluster.settle();
 
-    // The leader's messages are lost from here on, so its proposals stay uncommitted.
+    // Drop the leader's messages from here on, so that its proposals stay uncommitted.
     cluster.hooks.silent = Some(leader);
     cluster.answer(leader, shard, put(write("b", "1"), Durability::Async)).unwrap();
     let proposed = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
@@ -78,7 +80,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
         "what others hold where it holds nothing is nothing against it"
     );
 
-    // Both followers contradict a checkpoint that the leader has.
+    // Both followers report a digest that contradicts one of the leader's checkpoints.
     let index = diverging_checkpoint(&mut cluster, leader, shard);
     let queued = cluster.ask(leader, shard, put(write("a", "4"), Durability::Sync));
     report_checkpoints(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
@@ -98,7 +100,8 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     assert!(waiting >= 3, "the records of uncommitted writes stay: {waiting}");
 }
 
-/// A replica has a checkpoint of all that it has applied, and no other has confirmed it yet.
+/// Gives a replica a fake checkpoint at its applied index, which no other replica has confirmed yet. Returns that
+/// index.
 fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> LogIndex {
     let replica = cluster.nodes[&node].shard_status(shard).unwrap().replica;
     let index = cluster.nodes[&node].shard_status(shard).unwrap().applied;
@@ -131,7 +134,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
         assert_eq!(outcome(&cluster, id), (ErrorKind::Corrupt, Outcome::NotApplied));
     }
 
-    // One follower takes its report back. That alone proves neither side right.
+    // One follower retracts its report. That alone doesn't establish which side is right.
     report_checkpoints(&mut cluster, leader, one, shard, Vec::new());
     cluster.settle();
     assert!(cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
@@ -179,7 +182,7 @@ fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one()
     let mut cluster = Cluster::bootstrap(None, 2, 1, 2, &settings);
     let (shard, leader) = cluster.place(&key("a"));
     let other = NodeId(3 - leader.0);
-    // A replica without state takes entries, and reports no checkpoint.
+    // Mimic a replica without state, which accepts entries but reports no checkpoints.
     cluster.delay(move |to, message| to == leader && matches!(message, PeerMessage::Marks { .. }));
     cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
     cluster.run_ticks(30);

@@ -1,5 +1,5 @@
-//! The commands of one turn are cut into entries; the entries that it applies, and the values that it reads for its
-//! answers, have a bound.
+//! Tests the limits on each event loop turn: its commands are batched into entries of bounded size, and it applies a
+//! bounded number of entries and reads a bounded amount of data for responses.
 
 use super::*;
 use crate::points::{self, Point};
@@ -36,7 +36,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         (outputs, applied, has_more)
     };
 
-    // Each write becomes one entry. No block is reported as synced meanwhile, so none of them is committed.
+    // Each write becomes one entry. No WAL block is reported as synced in the meantime, so none of them commits.
     let mut held = Vec::new();
     let asked: Vec<_> = (0..5)
         .map(|_| {
@@ -74,7 +74,7 @@ fn a_turn_reads_a_bounded_part_of_what_is_asked_for() {
         cluster.settle();
         asked.iter().map(|id| cluster.hooks.replies[id].as_ref().map(|_| ()).map_err(Error::kind)).collect::<Vec<_>>()
     };
-    // The one with which the bound is passed is still answered, and the next turn begins anew.
+    // The read that exceeds the limit is still served, and the next turn starts with a fresh budget.
     let expected = [Ok(()), Ok(()), Err(ErrorKind::Overloaded), Err(ErrorKind::Overloaded), Err(ErrorKind::Overloaded)];
     assert_eq!(ask(&mut cluster), expected);
     assert_eq!(ask(&mut cluster), expected);

@@ -1,4 +1,4 @@
-//! The pace of expiry. Commits take no time here, so only ticks could hold it up.
+//! Tests how fast keys expire. Commits are instantaneous here, so only ticks could slow expiry down.
 
 use super::*;
 use crate::{
@@ -18,7 +18,7 @@ fn keys_for_four_expiries_go_within_one_tick() {
     cluster.run_ticks(20);
     let leader = cluster.leader(SHARD);
 
-    // All transactions share an entry, and so their keys share a deadline.
+    // All transactions share one log entry, so their keys have the same expiry time.
     let lifetime = Lifetime::For(Ttl::from_millis(1_000).unwrap());
     for tag in 0..8 {
         let timed = |number: usize| Mutation {

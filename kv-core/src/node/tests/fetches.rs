@@ -1,9 +1,11 @@
-//! Lookups that miss: the work that waits for a fetch, the work that goes on meanwhile, and the bounds.
+//! Tests lookups that miss the cache: which work waits for the disk fetch, which work continues in the meantime, and
+//! the limits involved.
 
 use super::*;
 use crate::turn::io::TURN_WAITS_MAX;
 
-/// One node on which the keys "0" to "9" are only in the tree, and all lookups miss.
+/// Starts a single-node cluster in which the keys "0" to "9" exist only in checkpoint files, and every lookup misses
+/// the cache.
 fn cold(settings: Settings) -> (Cluster, ShardId, NodeId) {
     let mut cluster = Cluster::start(1, 1, &Settings { active_bytes_max: 4_000, ..settings });
     let (shard, node) = cluster.place(&key("0"));
@@ -15,7 +17,7 @@ fn cold(settings: Settings) -> (Cluster, ShardId, NodeId) {
     (cluster, shard, node)
 }
 
-/// A put that causes a checkpoint.
+/// Returns a put that is large enough to trigger a checkpoint.
 fn filler() -> Operation {
     put(write("filler", &"v".repeat(5_000)), Durability::Sync)
 }
@@ -24,7 +26,7 @@ fn delete(number: usize) -> Operation {
     put(Write { action: Action::Delete, ..write(&number.to_string(), "") }, Durability::Sync)
 }
 
-/// Gives all fetches back, with or without their bytes.
+/// Completes all pending disk fetches. If `are_lost` is set, the fetched data isn't cached, so lookups miss again.
 fn end_fetches(cluster: &mut Cluster, node: NodeId, are_lost: bool) {
     cluster.stores[&node].is_cold.set(are_lost);
     for fetch in std::mem::take(&mut cluster.hooks.fetches) {
@@ -58,7 +60,8 @@ fn a_bounded_get_needs_a_new_confirmation_after_a_long_fetch() {
 
 #[test]
 fn entries_wait_for_their_fetches_together() {
-    // The second has no room to keep a record, so applying reads each again.
+    // In the second case the budget is too small to keep any fetched record, so each is read again when its entry is
+    // applied.
     for (answer_bytes_max, waits) in [(1 << 20, 0), (1, 10)] {
         let (mut cluster, shard, node) = cold(Settings { answer_bytes_max, ..Settings::default() });
         let mut asked = Vec::new();

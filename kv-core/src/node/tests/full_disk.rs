@@ -1,4 +1,5 @@
-//! Disks without room: the commands that are still accepted, and a state that can't be loaded for now.
+//! Tests behaviour on a full disk: which commands are still accepted, and retrying a state that temporarily can't be
+//! loaded.
 
 use super::*;
 
@@ -8,13 +9,14 @@ fn delete(name: &str) -> Write {
     Write { action: Action::Delete, ..write(name, "") }
 }
 
-/// Tells all nodes how much is free.
+/// Reports `bytes` of free disk space to every node.
 fn free(cluster: &mut Cluster, bytes: u64) {
     cluster.inputs.values_mut().for_each(|inputs| inputs.push(Input::DiskFree { bytes }));
     cluster.settle();
 }
 
-/// Asks the leader of the moment: nodes whose disks are nearly full hand their leaderships on.
+/// Sends an operation to the current leader, retrying on leader changes, because nodes with nearly full disks transfer
+/// their leadership away.
 fn ask(cluster: &mut Cluster, operation: &Operation) -> Result<Answer, Error> {
     for _ in 0..50 {
         let leader = cluster.leader(SHARD);
@@ -48,7 +50,7 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
     assert!(is_refused(ask(&mut cluster, &delete(None))));
     assert!(is_refused(ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY, None))));
 
-    // The tables' content needs room as well.
+    // The memtables' contents also need disk space, on top of the reserve.
     free(&mut cluster, reserve);
     assert!(is_refused(ask(&mut cluster, &put)));
     free(&mut cluster, reserve + 10_000_000);

@@ -1,4 +1,4 @@
-//! The leadership is offered to the preferred leader, and not again and again if it does not take it.
+//! Tests that leadership is offered to the preferred leader, with a backoff if it doesn't take over.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_whil
     cluster.settle();
     assert_eq!(cluster.leader(shard), other);
 
-    // It answers and has everything, and can't win.
+    // The preferred leader is responsive and up to date, but can't win an election.
     cluster.hooks.ignores_timeout_now = Some(preferred);
     let begun = cluster.now;
     cluster.run_ticks(250);
@@ -25,7 +25,7 @@ fn a_preferred_leader_that_does_not_take_the_leadership_is_left_alone_for_a_whil
     assert!((first..first + 5).contains(&told[0]), "{told:?}");
     assert!(told.windows(2).all(|pair| (pause..pause + 5).contains(&(pair[1] - pair[0]))), "{told:?}");
 
-    // Nothing has become of it: the same leader takes writes.
+    // The transfers had no effect, and the same leader still accepts writes.
     assert_eq!(cluster.leader(shard), other);
     cluster.answer(other, shard, put(write("a", "1"), Durability::Sync)).unwrap();
     cluster.assert_healthy();

@@ -1,9 +1,9 @@
-//! When a leader answers a read on its lease, and when it needs a round.
+//! Tests when a leader serves a read from its lease, and when it needs a ReadIndex round.
 
 use super::*;
 use crate::turn::message::RaftMessage;
 
-/// Three nodes with leases, and the shard of `a` with its leader.
+/// A three-node cluster for read lease tests, along with the shard that holds key `a` and that shard's leader.
 struct LeaseFixture {
     cluster: Cluster,
     shard: ShardId,
@@ -27,7 +27,7 @@ impl LeaseFixture {
         *self.cluster.nodes.keys().find(|node| **node != self.leader).unwrap()
     }
 
-    /// Reads at the leader; true if its lease was enough.
+    /// Performs a linearizable read on the leader. Returns whether it was served from the lease.
     fn reads_by_lease(&mut self) -> bool {
         let leased = |cluster: &Cluster| cluster.nodes[&self.leader].status().leased_reads;
         let before = leased(&self.cluster);
@@ -132,7 +132,8 @@ fn followers_that_hear_no_heartbeat_elect_nobody_until_their_promises_end() {
         leased.reads_by_lease();
         leased.cluster.run_ticks(1);
     }
-    // The last round began less than half a lease ago, and its promise lasts a lease and a half.
+    // The last ReadIndex round started less than half a lease ago, and the followers' promise not to vote lasts one and
+    // a half leases.
     leased.cluster.run_ticks(3);
     assert!(leased.cluster.nodes.keys().all(|node| status(&leased.cluster, *node).term == term));
     leased.cluster.run_ticks(40);
@@ -141,7 +142,7 @@ fn followers_that_hear_no_heartbeat_elect_nobody_until_their_promises_end() {
 
 #[test]
 fn preferred_leaders_lead_as_soon_as_the_promise_of_their_start_is_over() {
-    // The start of a cluster takes 40 ticks here, and the promise 33.
+    // Starting the cluster takes 40 ticks here, and the promise not to vote after startup lasts 33.
     let cluster = Cluster::start(3, 4, &Settings { election_ticks: 44, ..with_leases() });
     for row in &cluster.nodes[&NodeId(1)].map().shards {
         assert_eq!(Some(cluster.leader(row.shard)), row.preferred_leader());

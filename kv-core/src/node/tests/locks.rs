@@ -1,6 +1,8 @@
-//! Keys that a transaction over shards has locked: the requests and expiries that meet them, and a coordinator that stops.
+//! Tests keys locked by a cross-shard transaction: how requests and expiries interact with the lock, and what happens
+//! when the coordinator shuts down.
 //!
-//! The transactions are real. A lock stands because the network keeps back the steps that would free it.
+//! The transactions are real. A lock stays in place because the test delays the two-phase commit steps that would
+//! release it.
 
 use super::*;
 use crate::model::{
@@ -8,21 +10,23 @@ use crate::model::{
     types::Ttl,
 };
 
-/// Two ticks.
+/// The staleness bound for bounded reads in these tests, equal to two ticks.
 const BOUND_MICROS: u64 = 100_000;
 const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS };
 
-/// Three nodes, and two shards with different leaders.
+/// A three-node cluster with two shards that have different leaders.
 struct Fixture {
     cluster: Cluster,
-    /// The shard of the key "home", and its leader.
+    /// The transaction's primary shard, which holds the key "home". Its leader is `coordinator`.
     primary: ShardId,
     coordinator: NodeId,
-    /// The shard that gets the lock, its leader, and the node that leads neither shard.
+    /// The shard in which the transaction locks a key. Its leader is `leader`, and `follower` is the node that leads
+    /// neither shard.
     shard: ShardId,
     leader: NodeId,
     follower: NodeId,
-    /// Two keys of that shard. Transactions lock the first, which begins with the value "old".
+    /// The key that transactions lock, with the initial value "old". `free` is another key in the same shard that is
+    /// never locked.
     locked: String,
     free: String,
 }
@@ -44,7 +48,8 @@ impl Fixture {
         fixture
     }
 
-    /// Asks a replica of the lock's shard, and lets all happen that needs no tick.
+    /// Sends an operation to the locked shard's replica on `node`, and runs the cluster until it is idle, without
+    /// ticking.
     fn ask(&mut self, node: NodeId, operation: Operation) -> RequestId {
         let id = self.cluster.ask(node, self.shard, operation);
         self.cluster.settle();
@@ -67,14 +72,14 @@ impl Fixture {
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
     }
 
-    /// A sync write that must not wait.
+    /// Performs a sync write, and asserts that it succeeds without waiting.
     #[track_caller]
     fn write(&mut self, write: Write) {
         let id = self.ask(self.leader, put(write, Durability::Sync));
         self.reply(id).as_ref().unwrap();
     }
 
-    /// A linearizable get that must not wait.
+    /// Performs a linearizable get, and asserts that it completes without waiting.
     #[track_caller]
     fn read(&mut self, name: String) -> Option<String> {
         let id = self.ask(self.leader, get(&name, Consistency::Linearizable));
@@ -85,7 +90,8 @@ impl Fixture {
         self.cluster.nodes[&self.leader].shard_status(self.shard).unwrap()
     }
 
-    /// Begins a transaction that writes "home" and reads the key. It also gives the key this value, if there is one.
+    /// Starts a transaction that writes "home" and reads the `locked` key. If `value` is given, it also writes that
+    /// value to the `locked` key.
     fn begin(&mut self, value: Option<&str>) -> RequestId {
         let set = |name: &str, value: &str| Mutation {
             key: key(name),
@@ -98,7 +104,7 @@ impl Fixture {
         id
     }
 
-    /// The revision of a committed transaction's last write, and the entry that it has read.
+    /// Returns the revision of a committed transaction's last write, and the entry that the transaction read.
     #[track_caller]
     fn committed(&self, id: RequestId) -> (Revision, Option<Entry>) {
         let Ok(Answer::Transacted(transacted)) = self.reply(id) else { panic!("{:?}", self.reply(id)) };
@@ -108,7 +114,7 @@ impl Fixture {
         (*revisions.last().unwrap(), reads[0].clone())
     }
 
-    /// Commits such a transaction. Its lock stands until [`Self::unlock`].
+    /// Commits a transaction on the `locked` key, but leaves its lock in place until [`Self::unlock`] is called.
     fn lock(&mut self, value: Option<&str>) -> Revision {
         self.cluster.delay(frees_locks);
         let id = self.begin(value);
@@ -136,7 +142,7 @@ fn for_millis(name: &str, millis: u64) -> Write {
 
 #[test]
 fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
-    // A turn applies about one of these writes, so the state stays behind the lock for many turns.
+    // Each turn applies about one of these writes, so replay takes many turns to reach the lock.
     let mut fixture = Fixture::new(&Settings { apply_bytes_max: 1_000, ..Settings::default() });
     let before = fixture.status();
     for _ in 0..40 {
@@ -150,7 +156,7 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     fixture.cluster.inputs.get_mut(&fixture.leader).unwrap().push(Input::Checkpoint(Box::new(failed)));
     fixture.cluster.settle();
 
-    // The state has reached the leader's term, and neither it nor the accounts show the lock.
+    // Replay has reached the leader's term, but neither the state nor the leader's bookkeeping shows the lock yet.
     let is_amid = |status: ShardStatus| {
         status.live && status.term == before.term && (before.applied..before_lock).contains(&status.applied)
     };
@@ -193,7 +199,7 @@ fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it(
     fixture.lock(None);
     fixture.cluster.run_ticks(5);
     fixture.unlock();
-    // No tick finds the key free before the next transaction asks for it.
+    // No tick runs between the unlock and the next transaction's request for the key.
     let next = fixture.begin(None);
     fixture.cluster.run_ticks(10);
     assert_eq!(fixture.committed(next).1, None, "a row of transactions could keep the key for ever");
@@ -204,7 +210,7 @@ fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
     let mut fixture = Fixture::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
     let leader = fixture.leader;
     let name = fixture.locked.clone();
-    // The second round needs all the room that the first has taken.
+    // The second round only succeeds if the first one released all of its capacity.
     for _ in 0..2 {
         fixture.lock(Some("new"));
         let mut waiting = Vec::new();
@@ -221,7 +227,7 @@ fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
             let id = fixture.ask(leader, operation);
             fixture.assert_overloaded(id);
         }
-        // Other keys find room, and so does the step that frees the lock.
+        // There is still capacity for other keys, and for the step that releases the lock.
         fixture.write(write(&fixture.free, "served"));
         fixture.unlock();
         assert!(waiting.iter().all(|id| fixture.reply(*id).is_ok()));
@@ -249,7 +255,7 @@ fn the_writes_that_wait_for_locks_are_bounded_in_bytes() {
 
 #[test]
 fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
-    // It is told to stop after the commit, and before the key is locked.
+    // The shutdown is requested after the commit in the first case, and before the key is locked in the second.
     for picks in [frees_locks, is_step] {
         let mut fixture = Fixture::new(&Settings::default());
         let coordinator = fixture.coordinator;
@@ -263,7 +269,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         fixture.unlock();
         assert!(fixture.cluster.nodes[&coordinator].is_idle());
         fixture.committed(id);
-        // No tick passes, so no recovery can have freed the key.
+        // No tick runs here, so transaction recovery can't be what unlocked the key.
         fixture.cluster.hooks.silent = Some(coordinator);
         assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("new"));
     }
@@ -273,7 +279,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
 fn a_get_after_the_commit_waits_and_has_the_revision_that_the_commit_answered() {
     let mut fixture = Fixture::new(&Settings::default());
     let revision = fixture.lock(Some("new"));
-    // The shard's revision goes on while the lock stands.
+    // The shard's revision keeps advancing while the lock is held.
     fixture.write(write(&fixture.free, "meanwhile"));
     let gets = [(fixture.leader, Consistency::Linearizable), (fixture.leader, BOUNDED), (fixture.follower, BOUNDED)];
     let gets = gets.map(|(node, consistency)| fixture.ask(node, get(&fixture.locked, consistency)));
@@ -290,7 +296,7 @@ fn a_get_after_the_commit_waits_and_has_the_revision_that_the_commit_answered() 
 fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_commit() {
     let mut fixture = Fixture::new(&Settings::default());
     let committed = fixture.lock(Some("new"));
-    // The follower learns the age of its state, which has the lock.
+    // Let the follower learn the age of its state, which includes the lock.
     fixture.ask(fixture.follower, get(&fixture.free, BOUNDED));
     let [free, locked] = [fixture.free.clone(), fixture.locked.clone()]
         .map(|name| fixture.ask(fixture.follower, get(&name, Consistency::Stale)));
@@ -315,7 +321,7 @@ fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_confirmation() {
     let bounded = fixture.ask(follower, get(&fixture.locked, BOUNDED));
     fixture.assert_waits(bounded);
 
-    // The follower hears nothing while the lock goes and the key changes again.
+    // The follower receives nothing while the lock is released and the key is written again.
     fixture.cluster.end_delay();
     fixture.cluster.delay(move |to, _| to == follower);
     fixture.cluster.settle();
@@ -324,7 +330,7 @@ fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_confirmation() {
     fixture.write(write(&fixture.locked, "newest"));
     fixture.cluster.run_ticks(4);
 
-    // It learns only that the lock is gone. Its value was overwritten twice the bound ago.
+    // The follower only learns that the lock was released. Its value was overwritten twice the staleness bound ago.
     fixture.cluster.inputs.get_mut(&follower).unwrap().extend(first.into_iter().map(|(_, input)| input));
     fixture.cluster.settle();
     let stale = fixture.ask(follower, get(&fixture.locked, Consistency::Stale));

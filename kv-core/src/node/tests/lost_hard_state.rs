@@ -1,4 +1,5 @@
-//! A crash between the block with the first entries of a term and the block with the hard state that names the term.
+//! Tests a crash between writing the WAL block with a term's first entries and the block with the hard state for that
+//! term.
 
 use super::*;
 use crate::{
@@ -32,7 +33,7 @@ fn a_start_takes_its_term_from_entries_whose_hard_state_was_lost() {
     let _before = points::take();
     let opened = Node::open(opening, Box::new(MemoryStore::default()), &mut Vec::new()).unwrap();
     let status = opened.shard_status(ShardId(1)).unwrap();
-    // The vote was of another term.
+    // The vote belonged to an earlier term, so it is cleared.
     assert_eq!((status.term, status.vote, status.last_index), (Term(5), ReplicaId(0), LogIndex(3)));
     assert_eq!(points::take().of(Point::TermFromEntries), 1);
 }

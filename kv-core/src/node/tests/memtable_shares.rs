@@ -1,11 +1,11 @@
-//! The checkpoints of a node whose memtables or logs together near their bound.
+//! Tests which checkpoints a node takes when the total size of its memtables or Raft logs approaches the limit.
 
 use super::*;
 
 const NODE: NodeId = NodeId(1);
 const KIB: usize = 1024;
 
-/// Writes a value of this size to a shard.
+/// Writes a value of `value_bytes` bytes to a key in `shard`.
 fn fill(cluster: &mut Cluster, shard: ShardId, value_bytes: usize) {
     let mut names = (0..1_000).map(|number| format!("k{number}"));
     let name = names.find(|name| cluster.place(&key(name)).0 == shard).unwrap();
@@ -18,13 +18,13 @@ fn checkpoint(cluster: &Cluster, shard: ShardId) -> Option<LogIndex> {
 
 #[test]
 fn only_memtables_above_their_share_are_written() {
-    // With the meta shard there are 16 replicas, so each has a share of 32 KiB.
+    // Including the meta shard there are 16 replicas, so each has a share of 32 KiB.
     let mut cluster = Cluster::start(1, 15, &Settings { tables_bytes_max: 1_024 * KIB, ..Settings::default() });
     let shards: Vec<ShardId> = (1..=15).map(ShardId).collect();
     let before: Vec<_> = shards.iter().map(|shard| checkpoint(&cluster, *shard)).collect();
     let checkpoints_before = cluster.hooks.checkpoints;
 
-    // On a slow disk the memtables stay above half for long enough that every replica notices.
+    // With a slow disk, the memtables stay above half of the limit long enough for every replica to detect it.
     cluster.hooks.unwritten = Some(Default::default());
     for shard in &shards[2..] {
         fill(&mut cluster, *shard, 16 * KIB);
@@ -57,7 +57,7 @@ fn log_behind_a_checkpoint_is_given_up_without_a_further_checkpoint() {
     assert_eq!(cluster.nodes[&NODE].replicas.get(ShardId(1)).unwrap().log_bytes(), 0);
     assert_eq!(cluster.hooks.checkpoints, checkpoints_before);
 
-    // Now all of the log is above the checkpoints.
+    // At this point no log entries are covered by a checkpoint, so freeing any requires a new one.
     fill(&mut cluster, ShardId(1), 110 * KIB);
     cluster.run_ticks(20);
     assert!(cluster.hooks.checkpoints > checkpoints_before);

@@ -1,4 +1,4 @@
-//! Decides whether a node has room for further pins. A refusal starts what frees that room.
+//! Admission control for new snapshot pins. Rejecting a request also starts the work that frees capacity for it.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use crate::{
     turn::message::{CutRefusal, CutStep},
 };
 
-/// A node makes no pins while so many jobs wait to free some.
+/// Maximum number of pending jobs that free dropped pins. At this limit, the node creates no new pins.
 const FREEING_MAX: usize = 4 * CUTS_MAX;
-/// Refusals start checkpoints at most once in so many microseconds.
+/// Minimum interval between the checkpoints triggered by rejected pin requests, in microseconds.
 const CHECKPOINT_MICROS: u64 = 1_000_000;
 
-/// The pins that a cut wants at this node.
+/// Describes the pins that a snapshot cut needs on this node: which shards and keys, and for which users.
 #[derive(Clone, Copy)]
 pub(crate) struct PinRequest<'a> {
     pub(crate) users: &'a [UserId],
@@ -47,16 +47,17 @@ impl<'a> PinRequest<'a> {
     }
 }
 
-/// The last refusal for lack of memory that has started checkpoints.
+/// Records the last time that a pin request was short of memory and triggered checkpoints.
 #[derive(Clone, Copy)]
 pub(super) struct MemoryShortage {
     at: Time,
-    /// Whether the checkpoints just before these have not helped.
+    /// Whether the shortage persisted despite the checkpoints that were triggered shortly before.
     has_lasted: bool,
 }
 
 impl Pins {
-    /// Checks that the node has room for these pins, if need be in place of another user's.
+    /// Checks that the node has capacity for the requested pins, evicting another user's pins if necessary for
+    /// fairness.
     pub(crate) fn ensure_capacity(
         &mut self,
         demand: PinRequest<'_>,
@@ -66,7 +67,7 @@ impl Pins {
             return Err(CutRefusal::NoCapacity);
         }
 
-        // Pins that are dropped or narrow take their room for a moment longer, so the attempt is worth repeating.
+        // Pins that are being freed or narrowed will release their memory soon, so the attempt is worth retrying.
         let shares = PinBudget::of(scope);
         let freeing_bytes: u64 = self.freeing.values().map(|kept| kept.memory_bytes).sum();
         let is_behind = self.is_narrowing() && self.kept.memory_bytes > shares.guaranteed as u64;
@@ -74,7 +75,7 @@ impl Pins {
             return Err(CutRefusal::Cooldown(0));
         }
 
-        // Mostly there is room even for all keys, and no memtable has to be sampled.
+        // There is usually enough memory even for all keys, which avoids sampling the memtables.
         let all_keys = PinRequest { keys: &RangeSet::default(), ..demand };
         loop {
             let has_memory = self.has_memory(all_keys, scope) || self.has_memory(demand, scope);
@@ -83,7 +84,8 @@ impl Pins {
                 return Ok(());
             }
 
-            // Checkpoints come first, since they cost nobody a snapshot. And the end of small pins would not help.
+            // Try checkpoints first, since they don't cost anyone a snapshot. Evicting pins also wouldn't help if they
+            // are small.
             let may_checkpoints_help = !has_memory && !self.start_checkpoints(demand, scope).has_lasted;
             if may_checkpoints_help || (!has_memory && self.final_bytes(&[], scope) <= shares.small) {
                 return Err(CutRefusal::NoCapacity);
@@ -104,26 +106,29 @@ impl Pins {
             return true;
         }
 
-        // Busy memtables alone take half of the budget. So one cut of any size is admitted beside small ones, unless
-        // writers would take its memory at once.
+        // Under load, the memtables alone take half of the budget. One cut of any size is therefore admitted alongside
+        // small ones, unless writes would reclaim its memory immediately.
         let is_pressed = scope.replicas.memtable_bytes() > scope.cx.settings.tables_bytes_max / 4 * 3;
         !is_pressed && self.final_bytes(&[], scope) <= shares.small
     }
 
-    /// The memory that all pins and these new ones will keep, once checkpoints have replaced all memtables.
+    /// Estimates the bytes of memory that the existing pins and the `new` ones will retain once checkpoints have
+    /// replaced all memtables.
     fn final_bytes(&self, new: &[Cost], scope: &SnapshotScope<'_>) -> usize {
         let costs = self.all().map(|pinned| pinned.cost()).chain(new.iter().copied());
         replaced(self.all(), scope).memory_bytes as usize + final_bytes(costs)
     }
 
-    /// The memory of all cuts but the largest. If that is little, the end of further cuts would make no room.
+    /// Returns the bytes of memory needed by the pins of all cuts except the largest. If this is small, evicting more
+    /// cuts wouldn't free enough capacity.
     fn bytes_excluding_largest(&self) -> usize {
         let sizes =
             self.cuts.values().map(|cut| cut.shards.values().map(|pinned| pinned.cost().narrow_bytes).sum::<usize>());
         sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
     }
 
-    /// Has the memtables with many of the wanted keys written to files, where a pin needs no memory for them.
+    /// Requests checkpoints of the shards whose memtables contain many of the requested keys. Once those keys are in
+    /// files, pinning them takes no memory.
     fn start_checkpoints(&mut self, demand: PinRequest<'_>, scope: &mut SnapshotScope<'_>) -> MemoryShortage {
         let now = scope.time();
         let last_within = |micros| self.shortage.filter(|last| now.micros_since(last.at) < micros);
@@ -141,23 +146,25 @@ impl Pins {
         *self.shortage.insert(MemoryShortage { at: now, has_lasted })
     }
 
-    /// Drops the newest cut of the user who has the most, if these users have fewer. Returns whether it did.
+    /// Evicts the newest cut of the user with the most cuts, if `users` have at least two fewer. Returns whether a cut
+    /// was evicted.
     fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
         let greediest = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.created_at, *name)).max();
 
-        // With a difference of one, two users would take the last place from each other for ever.
+        // With a difference of only one, two users would keep evicting each other from the last slot.
         let Some((.., name)) = greediest.filter(|(count, ..)| *count > Some(own + 1)) else { return false };
         self.drop_and_notify(name, Loss::Fairness, scope);
         true
     }
 
-    /// The number of cuts of that one of these users who has the fewest.
+    /// Returns the smallest number of pinned cuts held by any of `users`, or `None` if `users` is empty.
     fn cuts_of(&self, users: &[UserId]) -> Option<usize> {
         users.iter().map(|user| self.cuts.values().filter(|cut| cut.users.contains(user)).count()).min()
     }
 
-    /// Only a coordinator knows which snapshots are abandoned. Each is told through its oldest cut of these users.
+    /// Prompts the coordinators to close abandoned snapshots of `users`, since only a coordinator knows which snapshots
+    /// are abandoned. Each coordinator gets a `NoCapacity` message for the oldest cut that it has for these users.
     fn ask_for_abandoned(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {

@@ -1,19 +1,20 @@
-//! The memory of pins: what they keep now, and what they will keep once checkpoints have replaced all memtables.
+//! Memory accounting for snapshot pins: what they retain now, and what they will retain once checkpoints have replaced
+//! all memtables.
 
 use std::collections::BTreeMap;
 
 use super::{CUTS_MAX, PinnedShard, SnapshotScope};
 use crate::{replica::cut::PinOrigin, state::memtable::tables::Footprint, storage::disk::Replaced};
 
-/// The parts of the memtables' budget by which pins are judged, in bytes.
+/// Memory thresholds for snapshot pins, in bytes. Each is a fraction of the node's memtable budget.
 pub(super) struct PinBudget {
-    /// Pins never keep more. With a smaller rest, checkpoints would be tiny.
+    /// Hard limit on the memory that pins retain. Leaving less of the budget for memtables would make checkpoints tiny.
     pub(super) max: usize,
-    /// Pins may keep so much, whatever writers want, while checkpoints work.
+    /// Memory that pins may retain regardless of write load, as long as checkpoints are making progress.
     pub(super) guaranteed: usize,
-    /// Up to here, all pins together are small.
+    /// Threshold up to which the total memory of all pins is considered small.
     pub(super) small: usize,
-    /// The even share of one cut in the assured bytes.
+    /// One cut's equal share of the guaranteed memory.
     pub(super) per_cut: usize,
 }
 
@@ -24,7 +25,7 @@ impl PinBudget {
     }
 }
 
-/// The memory of one pin, as it is and once it has narrowed.
+/// The memory usage of one pin, both now and after it is narrowed to its key ranges.
 #[derive(Clone, Copy)]
 pub(super) struct Cost {
     pub(super) origin: PinOrigin,
@@ -38,14 +39,15 @@ impl PinnedShard {
         Cost { origin: self.origin, footprint, narrow_bytes: self.narrow_bytes.unwrap_or(footprint.copied_bytes) }
     }
 
-    /// Its footprint without the memtables that its replica still has.
+    /// Returns the pin's memory footprint, excluding memtables that it shares with the live replica.
     pub(super) fn unshared(&self, scope: &SnapshotScope<'_>) -> Footprint {
         let own = self.pin.footprint();
         self.live_state(scope.replicas).map_or(own, |state| own.without(state.footprint()))
     }
 }
 
-/// The memory of all pins of one replica. Many copies of a range may take more than the memtables that they share.
+/// The memory usage of all pins of one replica, both if they share memtables and if each copies its key ranges. Many
+/// copies can be larger than the shared memtables.
 pub(super) struct ReplicaCost {
     pub(super) shared_bytes: usize,
     pub(super) narrow_bytes: usize,
@@ -62,12 +64,12 @@ pub(super) fn by_replica(costs: impl Iterator<Item = Cost>) -> BTreeMap<PinOrigi
     costs.chunk_by(|a, b| a.origin == b.origin).map(|costs| (costs[0].origin, total(costs))).collect()
 }
 
-/// The memory of memtables that these pins will keep in the end, about.
+/// Estimates the bytes of memtable memory that these pins will eventually retain.
 pub(super) fn final_bytes(costs: impl Iterator<Item = Cost>) -> usize {
     by_replica(costs).values().map(|cost| cost.shared_bytes.min(cost.narrow_bytes)).sum()
 }
 
-/// The memory and the files that these pins keep, and their replicas don't.
+/// Returns the memory and files that these pins retain and that their live replicas no longer use.
 pub(super) fn kept_by<'a>(
     pinned: impl Iterator<Item = &'a PinnedShard> + Clone,
     scope: &SnapshotScope<'_>,
@@ -82,7 +84,8 @@ pub(super) fn replaced<'a>(pinned: impl Iterator<Item = &'a PinnedShard>, scope:
     scope.cx.store.replaced(&pinned.map(|pinned| pinned.pin.tree()).collect::<Vec<_>>())
 }
 
-/// The bytes of several footprints. Of the pins of one memtable, the last has all records of the others.
+/// Returns the total size of several footprints in bytes. A shared memtable is counted once, at its largest size,
+/// because its latest pin contains all records of the earlier ones.
 fn sum(footprints: impl Iterator<Item = (PinOrigin, Footprint)>) -> usize {
     let mut memtables = BTreeMap::new();
     let mut copied_bytes = 0;

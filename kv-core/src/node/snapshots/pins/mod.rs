@@ -1,12 +1,14 @@
-//! The pins of a node, and the room that they may take.
+//! Stores a node's snapshot pins and enforces their resource limits.
 //!
-//! Invariant: a pin delays no checkpoint and no merge. While checkpoints work, pins may keep half of the memtables'
-//! budget, so that a burst of writes waits for checkpoints sooner, and ends no snapshot. Pins give up any further
-//! memory as soon as writers need it, and likewise disk space and file descriptors.
+//! Invariant: a pin never delays a checkpoint or a compaction. As long as checkpoints are making progress, pins may
+//! retain half of the memtable budget, so a burst of writes stalls on checkpoints sooner instead of evicting snapshots.
+//! Pins release any memory beyond that as soon as writes need it, and the same goes for disk space and file
+//! descriptors.
 //!
-//! [`admission`] decides on new pins, [`reclaim`] narrows and drops pins, and [`costs`] counts for both.
+//! [`admission`] decides whether to accept new pins, [`reclaim`] narrows and drops pins, and [`costs`] does the
+//! accounting for both.
 //!
-//! A snapshot is of no use without one of its pins, so all pins of a cut go together.
+//! A snapshot is useless if any of its pins is missing, so all pins of a cut are dropped together.
 
 mod admission;
 mod costs;
@@ -31,37 +33,39 @@ use crate::{
     turn::message::{CUT_ITEMS_MAX, CutRefusal, CutStep, PinReport},
 };
 
-/// Most cuts of which a node keeps pins. A further one is refused.
+/// Maximum number of snapshot cuts for which a node holds pins. Additional cuts are rejected.
 const CUTS_MAX: usize = 64;
-/// Pins end when their node and their coordinator have not heard each other for so many microseconds.
+/// How long a cut's pins survive without contact between their node and the coordinator, in microseconds.
 pub(super) const CONTACT_TIMEOUT_MICROS: u64 = 30_000_000;
-/// A node remembers the reasons of so many ends.
+/// Maximum number of ended cuts or snapshots for which a node remembers why they ended.
 pub(super) const ENDED_MAX: usize = 4_096;
-/// The speed at which the copies of a pin are assumed to be made. The core has no clock to measure it.
+/// Assumed rate at which data is copied into a pin, in bytes per microsecond. The core has no clock with which to
+/// measure it.
 const COPIED_BYTES_PER_MICRO: usize = 1_000;
 
 #[derive(Default)]
 pub(super) struct Pins {
     cuts: BTreeMap<CutName, PinnedCut>,
-    /// The last cuts whose pins were dropped, so that their readers hear why.
+    /// The most recently dropped cuts and why each was dropped, so that readers can be given the reason.
     ended: VecDeque<(CutName, Loss)>,
-    /// The memory and the files that only pins keep, as of the last count.
+    /// The memory and files retained only by pins, as of the last recount.
     kept: Replaced,
     must_recount: bool,
-    /// The same for dropped pins that the checkpoint thread has yet to free, by the first tree of each job.
+    /// The memory and files of dropped pins that the checkpoint thread hasn't freed yet, keyed by the first tree of
+    /// each `Unpin` job.
     freeing: BTreeMap<ReplicaId, Replaced>,
-    /// The pins that are to narrow, the next one last.
+    /// The pins queued to be narrowed to their key ranges. The last element is processed next.
     narrowing: Vec<(CutName, Position)>,
     shortage: Option<MemoryShortage>,
-    /// The time since which the memtables have been full beside pins.
+    /// When the memtables became full while pins existed, or `None` if that isn't currently the case.
     full_since: Option<Time>,
 }
 
 struct PinnedCut {
-    /// By the last position of their arcs.
+    /// The pinned shards, keyed by the last hash ring position of each shard's arc.
     shards: BTreeMap<Position, PinnedShard>,
     users: Vec<UserId>,
-    /// The keys that may be read.
+    /// The key ranges that may be read from this cut's pins.
     keys: RangeSet,
     is_readable: bool,
     created_at: Time,
@@ -72,21 +76,23 @@ pub(super) struct PinnedShard {
     pub(super) shard: ShardId,
     origin: PinOrigin,
     pub(super) pin: Pin,
-    /// The memory that it would take once it has narrowed, about; `None` if it has.
+    /// Estimated memory usage in bytes after the pin is narrowed to its key ranges, or `None` if it is already
+    /// narrowed.
     narrow_bytes: Option<usize>,
 }
 
 impl PinnedShard {
-    /// The replica's present state, if that is still the one that was pinned. Otherwise the pin's files may be gone.
+    /// Returns the replica's current state, provided that it is still the state that was pinned. Otherwise returns an
+    /// error, because the pin's files may no longer exist.
     pub(super) fn live_state<'a>(&self, replicas: &'a Replicas) -> Result<&'a ShardState, Loss> {
         let replica = replicas.get(self.shard).filter(|replica| replica.origin() == self.origin);
         replica.ok_or(Loss::Replica)?.pinnable_state()
     }
 }
 
-/// The life of a cut's pins.
+/// The lifecycle of a cut's pins.
 impl Pins {
-    /// Reserves the place for the pins of a cut. Returns the microseconds that making them will take, about.
+    /// Reserves a slot for a cut's pins. Returns the estimated time to create them, in microseconds.
     pub(super) fn admit(
         &mut self,
         cut: CutName,
@@ -106,7 +112,7 @@ impl Pins {
         Ok((copied_bytes / COPIED_BYTES_PER_MICRO) as u64)
     }
 
-    /// Keeps a pin, unless its cut has ended.
+    /// Stores a new pin, or frees it if its cut has already ended.
     pub(super) fn add(
         &mut self,
         cut: CutName,
@@ -125,7 +131,7 @@ impl Pins {
         self.unpin(unwanted.into_iter().collect(), scope);
     }
 
-    /// All that the coordinator must know of a cut's pins.
+    /// Builds the coordinator's report on a cut's pins: their positions, transaction locks and commit lists.
     pub(super) fn report(&self, cut: CutName, node: NodeId) -> Result<PinReport, CutRefusal> {
         let mut report = PinReport::default();
         for PinnedShard { shard, pin, .. } in self.cuts.get(&cut).ok_or(CutRefusal::NoLeader)?.shards.values() {
@@ -139,7 +145,8 @@ impl Pins {
         Ok(report)
     }
 
-    /// Makes the pins of these shards readable, with the writes of these locks, and drops the others.
+    /// Makes the pins of `shards` readable, treating the writes of the `committed` locks as applied. Drops the cut's
+    /// other pins.
     pub(super) fn settle(
         &mut self,
         name: CutName,
@@ -148,7 +155,8 @@ impl Pins {
         scope: &mut SnapshotScope<'_>,
     ) {
         let Some(cut) = self.cuts.get_mut(&name) else {
-            // A node whose pins are not needed forgets the cut. A duplicate of this step must not end the snapshot.
+            // A node removes the cut if none of its pins are needed. A duplicate `Settle` must not then end the
+            // snapshot.
             let answer = if shards.is_empty() { CutStep::Settled } else { CutStep::Lost(self.end_reason(name)) };
             return scope.report(name, answer);
         };
@@ -168,12 +176,13 @@ impl Pins {
         scope.report(name, CutStep::Settled);
     }
 
-    /// Makes a pin readable without a cut. Its locks stay in doubt.
+    /// Makes a single-shard pin readable without running the cut protocol. Its transaction locks remain in doubt.
     pub(super) fn open_unsettled(&mut self, cut: CutName) {
         self.cuts.entry(cut).and_modify(|cut| cut.is_readable = true);
     }
 
-    /// The pin that has a position, if the cut has one here that can show these keys.
+    /// Returns the cut's pin that covers `position`, or `None` if this node has no such pin that can serve `keys`.
+    /// Fails if the cut is unknown or not readable yet.
     pub(super) fn find(
         &mut self,
         name: CutName,
@@ -199,9 +208,9 @@ impl Pins {
         scope.report(name, CutStep::Renewed);
     }
 
-    /// Drops the pins that nobody renews, and those that have lost their replica.
+    /// Drops pins that weren't renewed in time, and pins whose replica is gone or was replaced.
     pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
-        // Merges replace files without telling the node.
+        // Compactions replace files without notifying the node, so recount on every tick.
         self.recount_soon();
 
         let loss_of = |cut: &PinnedCut| {
@@ -216,7 +225,7 @@ impl Pins {
         }
     }
 
-    /// Drops the pins of a cut, and tells its coordinator.
+    /// Drops a cut's pins and notifies its coordinator.
     pub(super) fn drop_and_notify(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.remove(cut, loss, scope);
         scope.report(cut, CutStep::Lost(loss));

@@ -1,4 +1,5 @@
-//! Gives the room of pins back to writers: first by narrowing pins, and then by dropping them.
+//! Reclaims resources from snapshot pins for writes, first by narrowing pins to their key ranges and then by dropping
+//! them.
 
 use super::{
     PinnedCut, PinnedShard, Pins, SnapshotScope,
@@ -10,7 +11,7 @@ use crate::{
     storage::disk::Replaced,
 };
 
-/// Checkpoints count as stuck once the memtables have been full for so many microseconds.
+/// How long the memtables must stay full before checkpoints are considered stuck, in microseconds.
 const STUCK_MICROS: u64 = 4_000_000;
 
 impl Pins {
@@ -22,12 +23,13 @@ impl Pins {
         self.kept
     }
 
-    /// Whether pins need further turns to narrow.
+    /// Returns whether pins are still being narrowed to their key ranges, which needs more event loop turns.
     pub(crate) fn is_narrowing(&self) -> bool {
         !self.narrowing.is_empty()
     }
 
-    /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
+    /// Narrows and drops pins until the remaining pins fit in the budget alongside the memtables. Returns the number of
+    /// bytes of the memtable budget to reserve for the remaining pins.
     pub(crate) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         let shares = PinBudget::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.memtable_bytes());
@@ -52,7 +54,8 @@ impl Pins {
         }
     }
 
-    /// Whether writers would wait in vain for checkpoints to make room. Even the deletes that free a disk need some.
+    /// Returns whether checkpoints can't be expected to free memory for waiting writes. Even the deletes that would
+    /// free up a full disk need some memory.
     fn are_checkpoints_stuck(&mut self, scope: &SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let is_full = scope.cx.pressure.are_memtables_full() && !self.cuts.is_empty();
@@ -60,7 +63,8 @@ impl Pins {
         scope.cx.pressure.is_disk_full() || self.full_since.is_some_and(|since| now.micros_since(since) >= STUCK_MICROS)
     }
 
-    /// Chooses the pins that free memory if they narrow, unless the last ones are still at it.
+    /// Queues the pins that would free memory by being narrowed. Does nothing while the previous batch is still in
+    /// progress.
     fn plan_narrowing(&mut self, scope: &SnapshotScope<'_>) {
         if self.is_narrowing() {
             return;
@@ -73,13 +77,14 @@ impl Pins {
             for (position, pinned) in &cut.shards {
                 let Some(narrow_bytes) = pinned.narrow_bytes else { continue };
 
-                // Most pins end before a checkpoint replaces their memtables, and are spared the work.
+                // Most pins are dropped before a checkpoint replaces their memtables, so narrowing them early would be
+                // wasted work.
                 let kept = pinned.unshared(scope);
                 if (are_small && kept.shared == [None; 2]) || narrow_bytes >= kept.bytes() / 8 * 7 {
                     continue;
                 }
 
-                // A memtable is freed only when all of its pins have let it go.
+                // A memtable is only freed once all of its pins have released it.
                 let all =
                     &replicas.get_or_insert_with(|| by_replica(self.all().map(PinnedShard::cost)))[&pinned.origin];
                 if narrow_bytes < kept.copied_bytes || all.narrow_bytes < all.shared_bytes {
@@ -88,12 +93,13 @@ impl Pins {
             }
         }
 
-        // For that reason the pins of one shard follow each other.
+        // Narrow the pins of each shard consecutively, so that their shared memtables are freed early.
         chosen.sort_by_key(|(_, position)| *position);
         self.narrowing = chosen;
     }
 
-    /// Does one turn's part of the narrowing. It has its own budget, since writers may wait for it.
+    /// Performs one event loop turn's worth of pin narrowing. Narrowing has its own work budget, because writes may be
+    /// waiting for it.
     fn narrow(&mut self, scope: &mut SnapshotScope<'_>) {
         let mut budget = scope.cx.settings.apply_bytes_max / 2 + 1;
         while let Some((name, position)) = self.narrowing.last() {
@@ -109,7 +115,8 @@ impl Pins {
         }
     }
 
-    /// Drops pins until the disk will gain so many bytes, or no pin keeps any. Returns the gain that is to come.
+    /// Drops pins until `wanted_bytes` of disk space will be freed, or until no pin retains any. Returns the number of
+    /// bytes that are about to be freed.
     pub(crate) fn free_disk(&mut self, wanted_bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         loop {
             let freeing_bytes = self.freeing.values().map(|kept| kept.file_bytes).sum();
@@ -121,16 +128,17 @@ impl Pins {
         }
     }
 
-    /// Has the checkpoint thread free pins, since freeing a memtable or closing a deleted file takes a while.
+    /// Sends dropped pins to the checkpoint thread to be freed, because freeing a memtable or closing a deleted file
+    /// can be slow.
     pub(super) fn unpin(&mut self, dropped: Vec<PinnedShard>, scope: &mut SnapshotScope<'_>) {
         let Some(first) = dropped.first() else { return };
         let before = kept_by(self.all().chain(&dropped), scope);
         self.kept = kept_by(self.all(), scope);
 
-        // It may now pay to narrow the pins that have shared memtables with these.
+        // It may now be worthwhile to narrow the pins that shared memtables with the dropped ones.
         self.recount_soon();
 
-        // A merge may end between the two counts.
+        // Saturate, because a compaction may finish between the two counts.
         let freed = Replaced {
             memory_bytes: before.memory_bytes.saturating_sub(self.kept.memory_bytes),
             file_bytes: before.file_bytes.saturating_sub(self.kept.file_bytes),
@@ -156,7 +164,8 @@ impl Pins {
     }
 }
 
-/// The memory that a cut keeps. A pin of few keys is not to blame for a memtable that it shares with a larger pin.
+/// Returns the bytes of memory attributed to a cut's pins. A pin of a few keys isn't charged for the whole memtable
+/// that it shares with a larger pin.
 fn memory_of(cut: &PinnedCut, scope: &SnapshotScope<'_>) -> u64 {
     let pins = cut.shards.values();
     let table_bytes: usize =
