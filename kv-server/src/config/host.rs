@@ -1,4 +1,4 @@
-//! Derives the configuration of each member from that of its host.
+//! Derives the configuration of each member (a node in this process) from the host's configuration.
 
 use std::{collections::BTreeMap, net::TcpListener};
 
@@ -13,9 +13,9 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// A member that is ready to start.
+/// A member of a host that has its configuration and bound ports, and is ready to start.
 pub(crate) struct BoundMember {
-    /// It counts from 1.
+    /// The member's number within its host, starting at 1.
     pub(crate) number: u16,
     pub(crate) config: Config,
     pub(crate) listeners: Listeners,
@@ -33,7 +33,8 @@ impl BoundMember {
     }
 }
 
-/// Binds the ports of so many members, and of all others that have a directory: those may hold replicas.
+/// Binds the ports of the host's first `count` members, and of any other member that has a data directory, since it may
+/// hold replicas.
 pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
     host.check()?;
     if !(1..=HOST_MEMBERS_MAX).contains(&count) {
@@ -53,7 +54,7 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
     Ok(members)
 }
 
-/// Gives each member an equal part of the memory.
+/// Returns the host's configuration with the memory budget reduced to one member's equal share.
 fn divide_memory(host: Config, count: usize) -> Result<Config, Failure> {
     let bytes = host.memory_bytes.unwrap_or_else(|| budget_bytes(1));
     if bytes / count < MEMORY_BYTES_MIN {
@@ -64,7 +65,8 @@ fn divide_memory(host: Config, count: usize) -> Result<Config, Failure> {
     Ok(Config { memory_bytes: Some(bytes / count), ..host })
 }
 
-/// A further member joins, and leaves the HTTP port to the first.
+/// Builds the configuration of an additional member from that of the host's first member. An additional member always
+/// joins the cluster rather than bootstrapping it, and has no HTTP port.
 fn extra_member_config(first: &Config, number: u16) -> Result<Config, Failure> {
     let shift = |address: &str| shift_port(address, number - 1);
     let own = first.own_address().unwrap_or_default();
@@ -88,7 +90,7 @@ fn extra_member_config(first: &Config, number: u16) -> Result<Config, Failure> {
     })
 }
 
-/// The address with a higher port. Port 0, which stands for any, stays.
+/// Returns `address` with its port increased by `by`. Port 0 (any free port) is left unchanged.
 fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
     let shifted = address.rsplit_once(':').and_then(|(host, port)| match port.parse::<u16>().ok()? {
         0 => Some(address.to_owned()),
@@ -99,7 +101,8 @@ fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
     })
 }
 
-/// The address for others with the port that the system has chosen; `None` unless it was to choose.
+/// Returns `address` with its port replaced by the one that the OS assigned to `listener`, or `None` if `listen` did
+/// not request port 0.
 fn advertised_address(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
     let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))

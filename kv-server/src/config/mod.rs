@@ -1,4 +1,4 @@
-//! The configuration of a server. The binary reads it from a file, flags and the environment.
+//! Server configuration. The `kv-server` binary builds it from a configuration file, flags and environment variables.
 
 mod host;
 pub(crate) mod memory_budget;
@@ -42,113 +42,119 @@ use crate::{
     telemetry::audit::AuditLog,
 };
 
-/// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
+/// Maximum election timeout, in ticks. Raft itself accepts almost a million, which is too long to be useful.
 const ELECTION_TICKS_MAX: u64 = 10_000;
 
 /// Configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The id of this node, which must be one of the members; 0 for a node that joins, which gets its id from the
+    /// This node's id, which must be a key of `members`. Use 0 for a joining node, which is assigned its id by the
     /// cluster.
     pub node: NodeId,
-    /// All members of the cluster, with the address at which their peers reach them: `host:port`. Empty for a node that
-    /// joins. Once the cluster is founded, this only says where nodes may be found.
+    /// The cluster's initial members, each with the `host:port` address at which its peers reach it. Empty for a
+    /// joining node. After bootstrap, these addresses are only used as hints for finding other nodes.
     pub members: BTreeMap<NodeId, String>,
-    /// For a node that joins a cluster: addresses for peers of some members. They are asked in turn. Once the node has
-    /// joined, it asks there only while it misses peers.
+    /// Peer addresses of some existing members, for a node that joins a cluster. They are tried in turn. After joining,
+    /// the node contacts them only while it is missing some of its peers.
     pub join: Vec<String>,
-    /// In place of `node`, `members` and `join`: addresses for peers, the same at every node. The listed nodes found the
-    /// cluster, all others join it, and an empty node replaces the silent member at its address.
+    /// A list of peer addresses that is the same on every node, as an alternative to `node`, `members` and `join`. The
+    /// listed nodes bootstrap the cluster, and all other nodes join it. A node with an empty data directory replaces an
+    /// unresponsive member that has the same address.
     pub peers: Vec<String>,
-    /// The only cluster to which the node may belong. It founds none.
+    /// The id of the only cluster that this node may belong to. If set, the node never bootstraps a new cluster.
     pub cluster_id: Option<ClusterId>,
-    /// Whether an empty node with `members` waits up to 1.5 s before it founds a cluster, and fails if members of an
-    /// existing one call it. Set this if other nodes may join.
+    /// Whether a node with `members` and an empty data directory waits up to 1.5 s before it bootstraps a cluster, and
+    /// fails if members of an existing cluster connect to it. Set this if other nodes may join the cluster.
     pub listens_before_founding: bool,
-    /// Keeps the cluster's level where it is, until an administrator finishes the upgrade.
+    /// Whether to keep the cluster's feature level from rising until an administrator finishes the upgrade.
     pub hold_level: bool,
-    /// The address at which peers reach this node. Defaults to that in `members`; a node that joins must have one.
+    /// The address at which peers reach this node. Defaults to the node's entry in `members`, and is required for a
+    /// joining node.
     pub peer_address: Option<String>,
-    /// Where to listen for peers. Defaults to the address at which they reach the node.
+    /// The address to listen on for peer connections. Defaults to the address at which peers reach this node.
     pub peer_listen: Option<String>,
-    /// Where to listen for clients.
+    /// The address to listen on for client connections.
     pub client_listen: String,
-    /// The address that clients are told. Defaults to the address that the node listens on.
+    /// The address that is advertised to clients. Defaults to the address that the node listens on.
     pub client_address: Option<String>,
-    /// Where to listen for health checks and metrics. If `None`, the node serves neither.
+    /// The address to listen on for HTTP health checks and metrics. If `None`, the node serves neither.
     pub http_listen: Option<String>,
-    /// Whether the HTTP port also serves keys, under `/v1/`.
+    /// Whether the HTTP port also serves the key-value API, under `/v1/`.
     pub http_data: bool,
-    /// Whether the HTTP port also serves the page that shows the cluster, at `/`.
+    /// Whether the HTTP port also serves the cluster's web UI, at `/`.
     pub ui: bool,
-    /// Whether that page offers to change keys. It needs `http_data`.
+    /// Whether the web UI allows editing keys. Requires `http_data`.
     pub ui_write: bool,
-    /// Further names under which callers reach keys and page, such as `kv.example.com`. IP addresses, `localhost` and the
-    /// hosts of the node's own addresses need no entry.
+    /// Additional host names under which clients may reach the HTTP API and the web UI, such as `kv.example.com`. IP
+    /// addresses, `localhost` and the host names in the node's own addresses are always allowed.
     pub http_hosts: Vec<String>,
-    /// Origins of web pages that may use those keys, such as `https://app.example.com`.
+    /// Origins of the web pages that may use the HTTP key-value API, such as `https://app.example.com`.
     pub http_origins: Vec<String>,
     /// The data directory. It is created if it does not exist.
     pub data: PathBuf,
-    /// Number of shards of a new cluster.
+    /// Number of shards that a newly bootstrapped cluster starts with.
     pub shards: u32,
-    /// Number of replicas of each shard in a new cluster.
+    /// Number of replicas per shard in a newly bootstrapped cluster.
     pub replication: u32,
-    /// Default durability of writes in a new cluster.
+    /// Default write durability in a newly bootstrapped cluster.
     pub durability: Durability,
-    /// Failure domain of the node. With an empty one a member keeps the zone that the cluster has recorded, and a new
-    /// node has a domain of its own.
+    /// The node's failure domain. If empty, an existing member keeps the zone that the cluster has on record, and a new
+    /// node is treated as a failure domain of its own.
     pub zone: String,
-    /// Share of the load, relative to the other nodes.
+    /// This node's share of the cluster's load, relative to the weights of the other nodes.
     pub weight: u32,
-    /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
+    /// Whether a `weight` of 1 (the default) overrides a different weight that the cluster has on record for this node.
+    /// Any other `weight` always does.
     pub sets_weight: bool,
-    /// Whether puts leave room for a merge of the largest replica, beside the reserve. With `None` they do, unless
-    /// `settings.disk_reserve_bytes` is below its default.
+    /// Whether puts must leave enough free disk space to compact (merge) the largest replica, in addition to the disk
+    /// reserve. `None` enables this headroom unless `settings.disk_reserve_bytes` is below its default.
     pub merge_room: Option<bool>,
-    /// Switches that room off while `merge_room` is `None`. Prefer `merge_room`.
+    /// Whether to disable the compaction headroom when `merge_room` is `None`. Prefer setting `merge_room`.
     pub sets_disk_reserve: bool,
-    /// Whether `settings.watch_history_bytes` holds even with its default value, which otherwise shrinks with the
-    /// memory budget.
+    /// Whether `settings.watch_history_bytes` is used as is even if it equals the default. Otherwise the default value
+    /// is scaled down with the memory budget.
     pub sets_watch_history: bool,
-    /// Whether new checkpoint files are compressed. The node reads compressed files in any case.
+    /// Whether new checkpoint files are compressed. The node can read compressed files regardless of this setting.
     pub compression: bool,
-    /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
+    /// Whether the node may listen on addresses that are reachable from other machines even though connections are not
+    /// encrypted.
     pub insecure: bool,
-    /// The certificates for all three ports. If `None`, no connection is encrypted.
+    /// TLS configuration for the peer, client and HTTP ports. If `None`, no connection is encrypted.
     pub tls: Option<TlsConfig>,
-    /// The audit log; `None` for none.
+    /// Audit log configuration, or `None` to disable the audit log.
     pub audit_log: Option<AuditLog>,
-    /// The OpenTelemetry collector for traces, as `http://HOST:PORT`. It needs the feature `traces`.
+    /// The OpenTelemetry collector to send traces to, as `http://HOST:PORT`. Requires the `traces` feature.
     pub traces: Option<String>,
-    /// Approximate memory that the node may use, in bytes. All memory limits follow from it, except those that are set
-    /// explicitly. Defaults to half of what the process may use.
+    /// The node's approximate memory budget, in bytes. All memory limits that are not set explicitly are derived from
+    /// it. Defaults to half of the memory available to the process.
     pub memory_bytes: Option<usize>,
-    /// Limit of the responses that all clients together have not read, in bytes. Above it, the client with the most
-    /// unread bytes loses its stream. 0 means that it follows from `memory_bytes`.
+    /// Maximum total size of unread responses across all clients, in bytes. When it is exceeded, the node closes the
+    /// stream of the client with the most unread bytes. If 0, the limit is derived from `memory_bytes`.
     pub unread_bytes_max: usize,
-    /// Limit of client connections. At the limit, connections without an open call are closed to make room for new
-    /// ones; if there are none, new ones are refused.
+    /// Maximum number of client connections. At the limit, connections without an in-flight call are closed to admit
+    /// new ones. If there are no such idle connections, new connections are rejected.
     pub connections_max: usize,
-    /// Limit of connections to the HTTP port. `None` is 256, or with `http_data` one for each 128 KiB of the memory
-    /// budget, up to 10,000.
+    /// Maximum number of connections to the HTTP port. `None` means 256 or, with `http_data`, one per 128 KiB of the
+    /// memory budget, up to 10,000.
     pub http_connections_max: Option<usize>,
-    /// Has no effect: there is one engine.
+    /// Has no effect, because there is only one storage engine.
     pub engine: Engine,
-    /// Has no effect: the key index always reads the checkpoint files.
+    /// Has no effect, because the key index always reads from the checkpoint files.
     pub index_on_files: bool,
-    /// Has no effect: a node has one event loop. A [`Host`](crate::Host) uses more cores.
+    /// Has no effect, because a node always has one event loop. To use more cores, run several nodes in a
+    /// [`Host`](crate::Host).
     pub loops: usize,
-    /// Timing and limits of the core.
+    /// Timeouts, intervals and limits for the node's core.
     pub settings: Settings,
-    /// Which links to peers are allowed.
+    /// Controls which network links to peers are allowed.
     pub links: Links,
-    /// Injected faults.
+    /// Faults to inject into the node, for testing.
     pub faults: Faults,
 }
 
 impl Config {
-    /// A configuration with defaults: clients connect to a free port of this machine, and there is no HTTP port.
+    /// Creates a configuration with default settings. The node listens for clients on a free loopback port and has no
+    /// HTTP port.
     #[must_use]
     pub fn new(node: NodeId, members: BTreeMap<NodeId, String>, data: impl Into<PathBuf>) -> Self {
         Self {
@@ -197,14 +203,14 @@ impl Config {
         }
     }
 
-    /// A configuration with defaults for a node that joins a cluster: `join` are addresses for peers of some members,
-    /// and `peer_address` is the one at which they will reach this node.
+    /// Creates a default configuration for a node that joins an existing cluster. `join` lists the peer addresses of
+    /// some members, and `peer_address` is the address at which they will reach this node.
     #[must_use]
     pub fn joining(join: Vec<String>, peer_address: impl Into<String>, data: impl Into<PathBuf>) -> Self {
         Self { join, peer_address: Some(peer_address.into()), ..Self::new(NodeId(0), BTreeMap::new(), data) }
     }
 
-    /// The address at which peers reach this node.
+    /// Returns the address at which peers reach this node.
     pub(crate) fn own_address(&self) -> Option<&str> {
         self.peer_address.as_ref().or_else(|| self.members.get(&self.node)).map(String::as_str)
     }
@@ -213,7 +219,8 @@ impl Config {
         self.peer_listen.as_deref().or_else(|| self.own_address()).unwrap_or_default()
     }
 
-    /// Says what to do if the node's name has put its port for peers on loopback. The addresses are those of its listeners.
+    /// Returns advice for the operator if the node's host name resolved to a loopback address, which leaves its peer
+    /// port unreachable from other machines. `peer` and `client` are the local addresses of the node's listeners.
     pub(crate) fn loopback_advice(&self, peer: SocketAddr, client: SocketAddr) -> Option<String> {
         let address = self.peer_listen_address();
         if !is_unexpected_loopback(address, peer) {
@@ -232,20 +239,21 @@ impl Config {
         ))
     }
 
-    /// Addresses for peers at which the cluster may be found.
+    /// Returns the configured peer addresses, other than the node's own, through which it can find the cluster.
     pub(crate) fn seed_addresses(&self) -> Vec<String> {
         let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
         contacts.retain(|address| Some(address.as_str()) != self.own_address());
         contacts
     }
 
-    /// Whether puts leave room for a merge. An operator who lowers the reserve wants to use more of a small disk.
+    /// Returns whether puts must leave enough free disk space for a compaction. This is off by default if the operator
+    /// lowered the disk reserve, since the point of doing so is to use more of a small disk.
     pub(crate) fn reserves_compaction_headroom(&self) -> bool {
         let is_lowered = self.settings.disk_reserve_bytes < Settings::default().disk_reserve_bytes;
         self.merge_room.unwrap_or(!is_lowered && !self.sets_disk_reserve)
     }
 
-    /// The memory limits that follow from these settings.
+    /// Computes the node's memory limits from this configuration.
     pub(crate) fn memory_budget(&self) -> memory_budget::MemoryBudget {
         let mut budget = memory_budget::MemoryBudget::new(self.memory_bytes, self.unread_bytes_max, &self.settings);
         if self.sets_watch_history {
@@ -254,13 +262,13 @@ impl Config {
         budget
     }
 
-    /// The limit of connections to the HTTP port, if the process may open enough files.
+    /// Returns the connection limit for the HTTP port, assuming that the open file limit is high enough.
     pub(crate) fn http_connections(&self) -> usize {
         let default = || http_connections_default(self.http_data, self.memory_budget().budget_bytes);
         self.http_connections_max.unwrap_or_else(default)
     }
 
-    /// Settings that all members must agree on to found a cluster.
+    /// Returns the settings that all initial members must agree on to bootstrap a cluster.
     pub(crate) fn bootstrap_settings(&self) -> BootstrapSettings {
         BootstrapSettings {
             members: self.members.clone(),
@@ -270,10 +278,10 @@ impl Config {
         }
     }
 
-    /// Checks the configuration, before anything is opened or changed.
+    /// Validates the configuration without opening or modifying anything.
     ///
     /// # Errors
-    /// `Configuration`, with what to change.
+    /// Returns a `Configuration` failure whose message says what to change.
     pub fn check(&self) -> Result<(), Failure> {
         let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
         if !self.peers.is_empty() {
@@ -401,7 +409,7 @@ fn check_collector(url: &str) -> Result<(), String> {
     }
 }
 
-/// Checks the address that other nodes will be told.
+/// Validates a peer address that will be advertised to other nodes.
 fn check_peer_address(address: &str) -> Result<(), Failure> {
     let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
     let host = address.rsplit_once(':').filter(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
@@ -421,22 +429,23 @@ fn check_peer_address(address: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The sockets of a server, bound in advance so that their ports are known.
+/// A server's listening sockets. They are bound before the server starts, so that their ports are known in advance.
 #[derive(Debug)]
 pub struct Listeners {
-    /// For peers.
+    /// The listener for connections from other nodes.
     pub peer: TcpListener,
-    /// For clients.
+    /// The listener for client connections.
     pub client: TcpListener,
-    /// For health checks and metrics.
+    /// The listener for HTTP health checks and metrics, if the HTTP port is enabled.
     pub http: Option<TcpListener>,
 }
 
 impl Listeners {
-    /// Binds the configured addresses.
+    /// Binds the configured peer, client and HTTP addresses.
     ///
     /// # Errors
-    /// If an address is in use or invalid, or if other machines could reach it without TLS and `insecure` is not set.
+    /// Fails if an address is invalid or in use, or if other machines could reach it without TLS and `insecure` is not
+    /// set.
     pub fn bind(config: &Config) -> Result<Self, Failure> {
         let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         let bind = |port: &str, address: &str| {
@@ -458,12 +467,14 @@ impl Listeners {
     }
 }
 
-/// Whether a name that others may know has led to loopback. Debian maps a machine's own name to 127.0.1.1.
+/// Checks whether `address` has a host name that other machines may use, but was bound to the loopback address `local`.
+/// For example, Debian maps a machine's own name to 127.0.1.1.
 fn is_unexpected_loopback(address: &str, local: SocketAddr) -> bool {
     local.ip().is_loopback() && has_machine_name(address)
 }
 
-/// Whether the host of an address is a name that each machine may resolve in its own way.
+/// Checks whether the host part of `address` is a name that may resolve differently on each machine, as opposed to an
+/// IP address or a name such as `localhost`.
 pub(crate) fn has_machine_name(address: &str) -> bool {
     let host = host_of(address).to_ascii_lowercase();
     host.parse::<IpAddr>().is_err() && !host.contains("localhost") && !host.contains("loopback")

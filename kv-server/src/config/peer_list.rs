@@ -1,4 +1,5 @@
-//! `--peers`: one list for every node, from which each finds out whether it founds the cluster or joins it.
+//! Implements `--peers`: every node gets the same address list, and uses it to decide whether to bootstrap the cluster
+//! or join it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,8 @@ use kv_core::{bootstrap::BootstrapSettings, types::NodeId};
 use super::{Config, check_peer_address};
 use crate::support::stop::{Failure, Trouble};
 
-/// The founders: each has its place in the sorted list as its id.
+/// Returns the initial members listed in `peers`. Each member's node id is its position in the sorted address list,
+/// starting at 1.
 fn initial_members(config: &Config) -> BTreeMap<NodeId, String> {
     (1..).map(NodeId).zip(BTreeSet::from_iter(config.peers.clone())).collect()
 }
@@ -28,7 +30,8 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
     BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| config_error(error.message()))
 }
 
-/// Fills in `node` and `members` for a listed node that may still found the cluster, and otherwise `join`.
+/// Translates `peers` into the other membership settings. Sets `node` and `members` if this node is in the list and may
+/// still bootstrap the cluster, and `join` otherwise.
 pub(crate) fn resolve_peers(config: &mut Config, may_bootstrap: bool) {
     let members = initial_members(config);
     let place = members.iter().find(|(_, address)| config.peer_address.as_ref() == Some(address));

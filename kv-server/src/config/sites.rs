@@ -1,13 +1,15 @@
-//! The names under which the HTTP port serves data, and the web pages that may use it. `http/browsers.rs` has the rules.
+//! The host names under which the HTTP port serves data, and the web origins that may access it. The rules are in
+//! `http/browsers.rs`.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::Config;
 
-/// The configured names and origins, in the spelling that browsers send.
+/// The features enabled on the HTTP port, and its allowed host names and origins, normalized for comparison with the
+/// headers that browsers send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sites {
-    /// `--http-data`, `--ui` and `--ui-write`.
+    /// Whether `--http-data` is set. The next two fields correspond to `--ui` and `--ui-write`.
     pub(crate) has_keys: bool,
     pub(crate) has_page: bool,
     pub(crate) has_editor: bool,
@@ -16,7 +18,8 @@ pub(crate) struct Sites {
 }
 
 impl Sites {
-    /// Those of a checked configuration; `None` if the HTTP port serves neither keys nor the page.
+    /// Builds the allowed hosts and origins from a validated configuration. Returns `None` if the HTTP port serves
+    /// neither the key-value API nor the web UI.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let own = [config.http_listen.as_deref(), config.own_address(), config.client_address.as_deref()];
         let own = own.into_iter().flatten().chain([config.client_listen.as_str(), "localhost"]);
@@ -30,7 +33,7 @@ impl Sites {
         })
     }
 
-    /// Checks the settings, and says what to change.
+    /// Validates the settings for the HTTP API and the web UI. The error message says what to change.
     pub(super) fn check(config: &Config) -> Result<(), String> {
         if (config.http_data || config.ui) && config.http_listen.is_none() {
             let flag = if config.http_data { "--http-data" } else { "--ui" };
@@ -55,24 +58,24 @@ impl Sites {
         Ok(())
     }
 
-    /// Whether the value of a header `Host` names this node. Its port does not count, since proxies change it.
+    /// Checks whether the value of a `Host` header refers to this node. The port is ignored, since proxies change it.
     pub(crate) fn has_host(&self, text: &str) -> bool {
         let is_address = |host: &str| host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
         authority(text).is_some_and(|(host, _)| is_address(&host) || self.hosts.contains(&host))
     }
 
-    /// Whether the value of a header `Origin` is configured.
+    /// Checks whether the value of an `Origin` header is one of the allowed origins.
     pub(crate) fn has_origin(&self, text: &str) -> bool {
         origin(text).is_some_and(|origin| self.origins.contains(&origin))
     }
 
-    /// Whether two texts are the same origin.
+    /// Checks whether two strings are valid origins and equal after normalization.
     pub(crate) fn are_same_origin(one: &str, other: &str) -> bool {
         origin(one).is_some_and(|one| Some(one) == origin(other))
     }
 }
 
-/// Reads `HOST` or `HOST:PORT`. The host comes back in lower case.
+/// Parses `HOST` or `HOST:PORT`, and converts the host to lower case.
 fn authority(text: &str) -> Option<(String, Option<u16>)> {
     let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
         Some((host, port)) => (host, Some(port.parse().ok()?)),
@@ -85,16 +88,17 @@ fn authority(text: &str) -> Option<(String, Option<u16>)> {
     is_name.then(|| (host.to_ascii_lowercase(), port))
 }
 
-/// Reads `SCHEME://HOST[:PORT]`, and spells it with its port. Address bars add a slash, so one may follow.
+/// Parses `SCHEME://HOST[:PORT]` and returns the normalized origin, with an explicit port. A trailing slash is allowed,
+/// since browser address bars add one.
 ///
-/// Apps and browser extensions have schemes of their own, such as `capacitor://localhost`.
+/// Custom schemes are accepted because apps and browser extensions use them, for example `capacitor://localhost`.
 pub(crate) fn origin(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
     let scheme = scheme.to_ascii_lowercase();
     let usual_port = match scheme.as_str() {
         "http" => 80,
         "https" => 443,
-        // No page has such an origin.
+        // No web page has an origin with one of these schemes.
         "ws" | "wss" | "ftp" | "file" => return None,
         _ if is_scheme(&scheme) => 0,
         _ => return None,

@@ -1,13 +1,13 @@
-//! Converts between errors and the status of a single call.
+//! Converts between errors and the gRPC status of a single call (as opposed to an operation on a batch stream).
 //!
-//! Libraries, proxies and meshes retry a call because of its gRPC code alone.
+//! Client libraries, proxies and service meshes decide whether to retry a call from its gRPC code alone.
 //!
 //! Invariant: an operation that may have taken effect fails with a code that is not retried by default, and with a
-//! trailer that forbids it to clients that would. `call_errors.rs` makes two exceptions, for a publish with a
-//! deduplication id and for a call that the client's library has already retried.
+//! trailer that forbids retries for clients that would otherwise retry. `call_errors.rs` makes two exceptions: a
+//! publish with a deduplication id, and a call that the client library has already retried.
 //!
-//! A status travels in headers, for which nginx has 4 KiB by default. It counts a node that sends more as failed, for all
-//! its callers. So each part of a status has a limit.
+//! A status is sent in headers, which nginx limits to 4 KiB by default. If a node exceeds that, nginx marks it as
+//! failed for all clients. Each part of a status therefore has a size limit.
 
 use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::{
@@ -17,14 +17,17 @@ use kv_proto::{
 };
 use tonic::{Code, Status};
 
-/// Longest value in the status of a conflict, in bytes. A longer one is omitted. Base64 adds a third.
+/// Maximum size of the current value included in a conflict status, in bytes. Larger values are omitted. Base64
+/// encoding adds a third to this size.
 const STATUS_VALUE_BYTES_MAX: usize = 2 * 1024;
-/// Longest message of a status. It is sent twice, once with up to three bytes for each.
+/// Maximum length of a gRPC status message, in bytes. The message is sent twice, and one copy can take up to three
+/// bytes per input byte.
 const STATUS_MESSAGE_BYTES_MAX: usize = 400;
-/// Longest message of the detail inside a status, which is the one that kv's own clients show.
+/// Maximum length of the message in a status's error detail, in bytes. This is the message that kv's own clients
+/// display.
 const DETAIL_MESSAGE_BYTES_MAX: usize = 1_400;
 
-/// Encodes an error as the status of a single call, with the detail in `grpc-status-details-bin`.
+/// Encodes an error as the gRPC status of a single call, with the error detail in `grpc-status-details-bin`.
 pub(crate) fn error_to_status(error: &Error) -> Status {
     let mut status = bounded_status(code(error), &error.to_string(), error_to_wire(error));
     if let Some(pause_ms) = pushback_ms(error) {
@@ -33,7 +36,7 @@ pub(crate) fn error_to_status(error: &Error) -> Status {
     status
 }
 
-/// A status with this detail, within the limits.
+/// Builds a gRPC status with the given error detail, shortening or omitting any part that exceeds its size limit.
 pub(crate) fn bounded_status(code: Code, message: &str, mut detail: v1::ErrorDetail) -> Status {
     let message = abridged(message, STATUS_MESSAGE_BYTES_MAX);
     detail.message = abridged(&detail.message, DETAIL_MESSAGE_BYTES_MAX);
@@ -43,7 +46,8 @@ pub(crate) fn bounded_status(code: Code, message: &str, mut detail: v1::ErrorDet
     Status::with_details(code, message, details)
 }
 
-/// Leaves out the middle of a long message. That is where it quotes the request, and the advice is at its end.
+/// Shortens an error message to at most `bytes_max` bytes by cutting out the middle. The middle is where messages quote
+/// the request, whereas the advice is at the end.
 fn abridged(message: &str, bytes_max: usize) -> String {
     const GAP: &str = "[...]";
     if message.len() <= bytes_max {
@@ -57,16 +61,16 @@ fn abridged(message: &str, bytes_max: usize) -> String {
     [&message[..head_end], GAP, &message[tail_start..]].concat()
 }
 
-/// The message of [`error_from_status`] if the other end does not know the call.
+/// The error message that [`error_from_status`] uses when the remote node does not implement the method.
 pub(crate) const UNKNOWN_CALL: &str =
     "it does not know this call: it runs an older version of kv-server, or this is another of its ports";
 
-/// The status of a call that a build does not know.
+/// Returns the gRPC status for a method that this build does not implement.
 pub(crate) fn unknown_call() -> Status {
     refused_call(Code::Unimplemented, "this version has no such method")
 }
 
-/// The status of a call that was refused before it began, and would be refused again.
+/// Returns the gRPC status for a call that was rejected before it started and that would be rejected again if retried.
 pub(crate) fn refused_call(code: Code, message: &str) -> Status {
     let detail = v1::ErrorDetail {
         kind: v1::ErrorKind::Invalid.into(),
@@ -77,23 +81,26 @@ pub(crate) fn refused_call(code: Code, message: &str) -> Status {
     bounded_status(code, message, detail)
 }
 
-/// Decodes the status of a call to another node. Without a detail it comes from the transport.
+/// Converts the gRPC status of a call to another node into an error. A status without an error detail is treated as a
+/// transport failure.
 pub(crate) fn error_from_status(status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
         return Error::not_applied(ErrorKind::NoQuorum, UNKNOWN_CALL);
     }
-    // A denial passes with a new certificate, an invitation or a newer map. `Invalid` would end a node that joins.
+    // A denial can be resolved by a new certificate, an invitation or a newer shard map. Returning `Invalid` would make
+    // a joining node exit.
     if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
         return Error::not_applied(ErrorKind::NoQuorum, status.message().to_owned());
     }
     let Some(detail) = status::from_details(status.details()) else {
         return Error::unknown(ErrorKind::NoQuorum, status.message().to_owned());
     };
-    // These calls are admin operations and joins, whose callers have no use for a row or a revision.
+    // These calls are admin operations and joins, whose callers don't need the shard map row or the revision.
     error_from_wire(v1::ErrorDetail { row: None, current: None, current_entry: None, ..detail })
 }
 
-/// The pause before an automatic retry in milliseconds; -1 forbids it.
+/// Returns the gRPC retry pushback for an error: the delay before an automatic retry in milliseconds, or -1 to forbid
+/// retries.
 fn pushback_ms(error: &Error) -> Option<i32> {
     match error.outcome() {
         Outcome::Unknown => Some(-1),
@@ -101,7 +108,7 @@ fn pushback_ms(error: &Error) -> Option<i32> {
     }
 }
 
-/// The closest gRPC code, for clients that ignore the detail.
+/// Returns the gRPC code that best matches the error, for clients that ignore the error detail.
 fn code(error: &Error) -> Code {
     match error.kind() {
         ErrorKind::Timeout => Code::DeadlineExceeded,
@@ -126,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    /// Each kind with each outcome, with and without a pause.
+    /// Returns an error for every combination of kind and outcome, with and without a retry delay.
     fn errors() -> impl Iterator<Item = Error> {
         ErrorKind::ALL.into_iter().flat_map(|kind| {
             [None, Some(0), Some(30), Some(u64::MAX)].into_iter().flat_map(move |pause_ms| {

@@ -1,8 +1,10 @@
-//! Combines heartbeats of many groups into one message. A node with a thousand shards sends its peers several thousand
-//! heartbeats and answers a second. Alone, each is a message with a frame; together, a few bytes.
+//! Coalesces the heartbeats of many Raft groups into one message. A node with a thousand shards sends its peers several
+//! thousand heartbeats and heartbeat responses per second. Sent separately, each needs its own framed message.
+//! Coalesced, each takes only a few bytes.
 //!
-//! Each row is a raft message of its own. It is decoded to the same message, and then checked and accepted separately,
-//! so that a refused one does not affect the others. A message that does not fit into a row is sent alone.
+//! Each row of the coalesced message is a separate Raft message. It decodes to the original message and is then
+//! validated and accepted individually, so a rejected row does not affect the others. A message that can't be
+//! represented as a row is sent separately.
 
 use kv_core::{
     error::Error,
@@ -11,13 +13,13 @@ use kv_core::{
 };
 use kv_proto::v1::{self, peer_message::Body};
 
-/// Limit of rows in one message. Further rows start another one.
+/// Maximum number of heartbeats in one coalesced message. Additional heartbeats start a new message.
 const ROWS_MAX: usize = 4_096;
 
-/// Rows for which a new message reserves room.
+/// Number of heartbeat rows to preallocate in a new coalesced message.
 const INITIAL_ROW_CAPACITY: usize = 16;
 
-/// A heartbeat of one group.
+/// One Raft group's heartbeat or heartbeat response, as a row of a coalesced heartbeat message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeartbeatRow {
     shard: ShardId,
@@ -25,13 +27,13 @@ pub(crate) struct HeartbeatRow {
 }
 
 impl HeartbeatRow {
-    /// Converts the message to a row if it fits.
+    /// Converts a peer message to a heartbeat row. Returns `None` unless it is a plain heartbeat or heartbeat response.
     pub(crate) fn of(message: &PeerMessage) -> Option<Self> {
         let PeerMessage::Raft { shard, message } = message else { return None };
         Heartbeat::of(message).map(|heartbeat| Self { shard: *shard, heartbeat })
     }
 
-    /// Starts a message to which other rows can be added.
+    /// Creates a coalesced heartbeat message that contains this row and to which more rows can be added.
     pub(crate) fn begin(self) -> v1::PeerMessage {
         let column = || Vec::with_capacity(INITIAL_ROW_CAPACITY);
         let mut rows = v1::Heartbeats {
@@ -46,7 +48,8 @@ impl HeartbeatRow {
         v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)), cut_keys: None }
     }
 
-    /// Adds the row to a message of heartbeats. False if it is another message, or full.
+    /// Appends this row to a coalesced heartbeat message. Returns `false` if `message` is full or of a different kind.
+    /// Heartbeats and heartbeat responses can't share a message.
     pub(crate) fn add_to(self, message: &mut v1::PeerMessage) -> bool {
         match &mut message.body {
             Some(Body::Heartbeats(rows))
@@ -59,7 +62,7 @@ impl HeartbeatRow {
         }
     }
 
-    /// Number of rows in a message of heartbeats; `None` for another message.
+    /// Returns the number of rows in a coalesced heartbeat message, or `None` for any other kind of message.
     pub(crate) fn count(message: &v1::PeerMessage) -> Option<usize> {
         match &message.body {
             Some(Body::Heartbeats(rows)) => Some(rows.shards.len()),
@@ -77,10 +80,10 @@ impl HeartbeatRow {
     }
 }
 
-/// Decodes the rows to messages, in their order.
+/// Decodes a coalesced heartbeat message into individual Raft messages, preserving their order.
 ///
 /// # Errors
-/// If the columns differ in length, or there are more than `rows_max` rows.
+/// Fails if the columns differ in length, or if there are more than `rows_max` or `ROWS_MAX` rows.
 pub(super) fn heartbeats_from_wire(
     rows: v1::Heartbeats,
     rows_max: usize,

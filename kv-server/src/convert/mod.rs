@@ -1,8 +1,8 @@
-//! Converts between messages of the wire and types of the core. It adds the types that only a node has to
-//! [`kv_proto::convert`], which the client uses too.
+//! Converts between wire messages and core types. This module extends [`kv_proto::convert`], which is shared with the
+//! client, with the types that only a node uses.
 //!
-//! Received data is checked here. It becomes a core type or an error with a message; it never causes a panic. Encoding
-//! can't fail.
+//! Received data is validated here. Decoding yields either a core type or a descriptive error, and never panics.
+//! Encoding can't fail.
 
 mod error;
 mod heartbeats;

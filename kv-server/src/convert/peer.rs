@@ -1,4 +1,4 @@
-//! Converts messages between nodes.
+//! Encodes and decodes the messages that nodes send to each other.
 
 use bytes::Bytes;
 use kv_core::{
@@ -34,19 +34,19 @@ use super::{
     raft::{configuration_from_wire, configuration_to_wire, raft_from_wire, raft_to_wire},
 };
 
-/// Longest name of a checkpoint file. A longer one is refused.
+/// Maximum length of a checkpoint file name in a manifest, in bytes. Longer names are rejected.
 const NAME_BYTES_MAX: usize = 255;
 
-/// A message from a peer.
+/// A decoded message from another node.
 #[derive(Debug)]
 pub(crate) enum FromPeer {
-    /// For the core.
+    /// A message to be handled by the node's core.
     Node(PeerMessage),
-    /// Of the founding protocol.
+    /// A message of the cluster bootstrap protocol.
     Bootstrap(BootstrapMessage),
 }
 
-/// Encodes a message of the core.
+/// Encodes a peer message from the core into its wire format.
 pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
     let shard = message.shard().map_or(0, |shard| shard.0);
     let mut cut_keys = None;
@@ -154,19 +154,20 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
     v1::PeerMessage { shard, body: Some(body), cut_keys }
 }
 
-/// Encodes a message of the founding protocol.
+/// Encodes a bootstrap protocol message into its wire format.
 pub(crate) fn bootstrap_to_wire(message: &BootstrapMessage) -> v1::PeerMessage {
     v1::PeerMessage { shard: 0, body: Some(Body::Founding(message.encode())), cut_keys: None }
 }
 
-/// Number of messages that an honest envelope contains, with each heartbeat counted separately.
+/// Returns the number of messages in a batch, counting each coalesced heartbeat separately. The result is capped at
+/// `MESSAGES_MAX`, which a valid batch never exceeds.
 pub(crate) fn message_count(batch: &v1::PeerBatch) -> usize {
     let count: usize = batch.messages.iter().map(|message| HeartbeatRow::count(message).unwrap_or(1)).sum();
     count.min(MESSAGES_MAX)
 }
 
-/// Decodes an envelope, in its order. Combined heartbeats become separate messages; an envelope contains at most
-/// [`MESSAGES_MAX`] of them, too.
+/// Decodes a batch of peer messages and passes each result to `take`, in order. Coalesced heartbeats are expanded into
+/// separate messages, and are also limited to [`MESSAGES_MAX`] per batch.
 pub(crate) fn batch_from_wire(batch: v1::PeerBatch, mut take: impl FnMut(Result<FromPeer, Error>)) {
     let mut rows_left = MESSAGES_MAX;
     for message in batch.messages {
@@ -183,7 +184,7 @@ pub(crate) fn batch_from_wire(batch: v1::PeerBatch, mut take: impl FnMut(Result<
     }
 }
 
-/// Decodes a message that is not a list of heartbeats.
+/// Decodes a single peer message. Fails for coalesced heartbeats, which expand to several messages.
 fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
     let shard = ShardId(message.shard);
     let message = match message.body.ok_or_else(|| Error::invalid("a message of an unknown kind"))? {
@@ -304,7 +305,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
     Ok(FromPeer::Node(message))
 }
 
-/// Decodes bytes that are exactly one value in the core's encoding.
+/// Decodes one value in the core's binary encoding, and fails if any bytes are left over.
 fn decode_exact<T>(bytes: Bytes, decode: fn(&mut Reader) -> Result<T, CodecError>) -> Result<Box<T>, Error> {
     let mut reader = Reader::new(bytes);
     let value = decode(&mut reader).and_then(|value| reader.finish().map(|()| value));
@@ -327,7 +328,7 @@ fn leadership_ask_from_wire(ask: v1::LeadershipAsk) -> Result<PeerMessage, Error
     Ok(PeerMessage::LeadershipAsk { round: LeadershipRound { run, number }, leaderships: leaderships.collect() })
 }
 
-/// Encodes the reason for which a node is slow.
+/// Encodes the reason why a node is considered slow.
 pub(crate) fn slow_reason_to_wire(reason: Option<SlowReason>) -> v1::SlowReason {
     match reason {
         None => v1::SlowReason::Unspecified,

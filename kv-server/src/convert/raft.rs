@@ -1,4 +1,5 @@
-//! Converts messages between replicas. The core decides whether raft may accept them.
+//! Encodes and decodes Raft messages between replicas. The core decides whether a decoded message may be passed to
+//! Raft.
 
 use std::collections::BTreeMap;
 

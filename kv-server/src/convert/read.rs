@@ -1,4 +1,4 @@
-//! Converts the consistency of reads, and the requests of scans that have one.
+//! Converts read consistency levels, and the scan requests that carry one, to and from the wire format.
 
 use kv_core::{
     error::Error,
@@ -12,22 +12,23 @@ use kv_proto::{
     v1,
 };
 
-/// The state that a scan reads.
+/// Determines which version of the data a scan reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScanConsistency {
-    /// Each page is of its own moment.
+    /// No snapshot is used. Each page is read at its own point in time, with the given consistency.
     Plain(Consistency),
-    /// A snapshot that the scan opens for itself.
+    /// The scan opens its own snapshot and reads from that.
     NewSnapshot,
-    /// An open snapshot.
+    /// The scan reads from an existing snapshot.
     Snapshot(SnapshotId),
 }
 
-/// Decodes the consistency of a read.
+/// Decodes the consistency level of a read request.
 pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result<Consistency, Error> {
     Ok(match v1::Consistency::try_from(consistency) {
         Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Consistency::Linearizable,
-        // No replica can prove an age of 0. The leader can prove that its state was current after the request arrived.
+        // No replica can guarantee a staleness of 0, but the leader can confirm that its state was current after the
+        // request arrived.
         Ok(v1::Consistency::Bounded) if age_ms_max == 0 => Consistency::Linearizable,
         Ok(v1::Consistency::Bounded) => Consistency::Bounded { age_micros_max: age_ms_max.saturating_mul(1_000) },
         Ok(v1::Consistency::Stale) => Consistency::Stale,
@@ -40,7 +41,8 @@ pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result
     })
 }
 
-/// Decodes a scan over all shards. Its limit needs no decoding.
+/// Decodes a request for a scan across all shards. The request's `limit` needs no decoding and is not part of the
+/// result.
 pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsistency), Error> {
     let range = range_from_wire(scan.range)?;
     let after = bound_from_wire(scan.after)?;
@@ -49,7 +51,7 @@ pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsist
     let is_of_a_snapshot = scan.consistency == i32::from(v1::Consistency::Snapshot);
     let consistency = match (is_of_a_snapshot, scan.snapshot.as_str()) {
         (false, "") => ScanConsistency::Plain(consistency_from_wire(scan.consistency, scan.age_ms_max)?),
-        // An older node would ignore the id, so no caller may come to rely on the id alone.
+        // An older node would ignore the snapshot id, so clients must not be able to rely on the id alone.
         (false, _) => return Err(Error::invalid("the id of a snapshot needs the consistency snapshot; set both")),
         (true, _) if scan.age_ms_max != 0 => {
             return Err(Error::invalid("a snapshot takes no age_ms_max; leave it out"));
@@ -60,7 +62,7 @@ pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsist
     Ok((Scan { range, reverse: scan.reverse, keys_only: scan.keys_only }, consistency))
 }
 
-/// Encodes the request for a page of one shard.
+/// Encodes a request for one page of a scan on a single shard.
 pub(crate) fn page_request_to_wire(request: &PageRequest, consistency: Consistency) -> v1::PageRequest {
     let (consistency, age_ms_max) = match consistency {
         Consistency::Linearizable => (v1::Consistency::Linearizable, 0),

@@ -1,4 +1,4 @@
-//! Converts the requests about snapshots.
+//! Converts snapshot requests to and from the wire format.
 
 use kv_core::{
     error::Error,
@@ -13,7 +13,7 @@ use kv_proto::{
     v1::{self, snapshot_request::Action},
 };
 
-/// Decodes a request. Its user is not known yet.
+/// Decodes a snapshot request. The user is not known yet, so it is set to `UserId::NOBODY`.
 pub(super) fn snapshot_request_from_wire(request: v1::SnapshotRequest) -> Result<SnapshotRequest, Error> {
     let v1::SnapshotRequest { id, action } = request;
     match action {
@@ -33,7 +33,7 @@ pub(super) fn snapshot_request_from_wire(request: v1::SnapshotRequest) -> Result
     }
 }
 
-/// Encodes a request for another node. Its user travels beside it.
+/// Encodes a snapshot request for forwarding to another node. The user id is sent separately.
 pub(crate) fn snapshot_request_to_wire(request: &SnapshotRequest) -> v1::op::Operation {
     match request {
         SnapshotRequest::Open(range, _) => snapshot_open_to_wire(range),

@@ -1,8 +1,8 @@
-//! Decodes the header `grpc-timeout`.
+//! Parses the `grpc-timeout` header.
 
 use std::time::Duration;
 
-/// Parses a duration in gRPC's format: up to 8 digits and a unit.
+/// Parses a duration in the `grpc-timeout` format: up to 8 digits followed by a unit letter.
 pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {

@@ -1,4 +1,5 @@
-//! Rights, users and acts as administrators see them. No hash of a token leaves this way.
+//! Converts permissions, users and audit events to and from the admin API's wire format. Token hashes are never
+//! included.
 
 use bytes::Bytes;
 use kv_core::{
@@ -7,7 +8,8 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-/// Decodes rights. An empty prefix is a mistake: it often comes from a variable that is not set.
+/// Decodes a user's permissions. An empty key prefix is rejected, because it is often the result of an unset shell
+/// variable.
 pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> {
     if rights.read.iter().chain(&rights.write).any(Bytes::is_empty) {
         return Err(Error::invalid("a prefix is empty; to allow all keys, say so with --all-keys"));
@@ -18,7 +20,8 @@ pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> 
     Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin, backup: rights.backup })
 }
 
-/// Encodes a user at this time, in seconds since 1970.
+/// Encodes a user for the admin API. `seconds` is the current Unix time, which determines whether an old token is still
+/// valid.
 pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
     let prefixes =
         |all: &[Bytes]| if all.iter().any(Bytes::is_empty) { (Vec::new(), true) } else { (all.to_vec(), false) };
@@ -53,7 +56,7 @@ pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
     }
 }
 
-/// Encodes an act with its number.
+/// Encodes an audit event together with its sequence number.
 pub(crate) fn audit_event_to_wire((number, event): (&u64, &AuditEvent)) -> v1::Act {
     let AuditEvent { seconds, node, user, from, what } = event.clone();
     v1::Act { number: *number, seconds, node: node.0, user, address: from, what }

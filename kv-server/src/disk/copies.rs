@@ -1,7 +1,7 @@
-//! Puts a copy in the place of a file: of one that was lost, or of one that has a second name.
+//! Replaces a file with a copy, either to restore a lost file or to break a hard link.
 //!
-//! Segments and some small files change in place. After `cp -al` two directories share them, so a write to one
-//! directory would change the other.
+//! WAL segments and some small files are modified in place. After `cp -al`, two directories share these files, so a
+//! write in one directory would also change the other.
 
 use std::{
     fs::File,
@@ -13,14 +13,14 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::{DataPath, Probe, Stat};
 
-/// The extension of a copy until it is complete.
+/// File extension of a copy that is still being written.
 pub(super) const TEMP_EXTENSION: &str = "back.new";
-/// The attempt that an error of [`unshare`] names.
+/// Describes the failed operation in error messages when [`unshare`] fails.
 pub(super) const UNSHARE: &str = "make a private copy of the hard-linked file";
-/// Bytes that are copied at a time.
+/// Size of the buffer used to copy a file, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The content of a copy.
+/// Where the contents of a file copy come from.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     Open(&'a File),
@@ -28,13 +28,15 @@ pub(super) enum Source<'a> {
     Zeros,
 }
 
-/// Opens a file for writes in place, which no other name of it will show. Creates it if it does not exist.
+/// Opens a file for in-place writes, creating it if it does not exist. A hard-linked file is first replaced with a
+/// private copy, so that the writes are not visible through the other links.
 pub(crate) fn open_unshared(path: &DataPath) -> io::Result<File> {
     let file = path.open(OFlags::RDWR | OFlags::CREATE)?;
     Ok(unshare(path, &file)?.unwrap_or(file))
 }
 
-/// Replaces the file at `path` by a copy if it has another name too. Returns that copy.
+/// Replaces the file at `path` with a private copy if it has other hard links. Returns the copy, or `None` if none was
+/// made.
 pub(super) fn unshare(path: &DataPath, file: &File) -> io::Result<Option<File>> {
     let original = file.metadata()?;
     if original.nlink() < 2 || path.probe(file)? != Probe::Own {
@@ -45,13 +47,14 @@ pub(super) fn unshare(path: &DataPath, file: &File) -> io::Result<Option<File>> 
     let copy = write_copy(path, Source::Open(file), original.len(), |unfinished, copy| {
         let _only_root_may = fchown(copy, Some(original.uid()), Some(original.gid()));
         copy.set_permissions(original.permissions())?;
-        // The name may have gone to another file during the copy.
+        // Another file may have replaced the original at this path during the copy.
         if path.probe(file)? == Probe::Own { unfinished.rename_over(path) } else { unfinished.rename(path) }
     })?;
     Ok(Some(copy))
 }
 
-/// Writes and syncs a file beside `path`, lets `rename` give it that name, and syncs the name.
+/// Writes `bytes` bytes from `source` to a temporary file next to `path` and fsyncs it. Then calls `rename` to move the
+/// file to `path`, and fsyncs the parent directory.
 pub(super) fn write_copy(
     path: &DataPath,
     source: Source<'_>,
@@ -72,7 +75,8 @@ pub(super) fn write_copy(
     Ok(file)
 }
 
-/// A hopeless attempt would fill the disk each second, and could stop the log.
+/// Fails if the file system has fewer than `bytes` bytes free. Without this check, a copy that can't succeed would fill
+/// the disk on every retry, once per second, and could block WAL writes.
 pub(super) fn check_free_space(directory: &DataPath, bytes: u64) -> io::Result<()> {
     let disk = directory.disk_space()?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
@@ -81,9 +85,10 @@ pub(super) fn check_free_space(directory: &DataPath, bytes: u64) -> io::Result<(
     Ok(())
 }
 
-/// Writes and syncs the content of a new file.
+/// Writes the contents of a new file and fsyncs it.
 fn fill(mut target: &File, source: Source<'_>, bytes: u64) -> io::Result<()> {
-    // If another program truncates the copy, appends leave no hole. So its length tells whether it is whole.
+    // In append mode, truncation by another program leaves no hole in the copy, so its length shows whether it is
+    // complete.
     fcntl_setfl(target, OFlags::APPEND)?;
     let mut buffer = vec![0; CHUNK_BYTES];
     for offset in (0..bytes).step_by(CHUNK_BYTES) {

@@ -1,6 +1,8 @@
-//! Paths that begin at an open directory, and so stay within it when it is renamed or a link to it is changed.
+//! Paths that are relative to an open directory handle, so they keep referring to that directory even if it is renamed
+//! or a symlink to it is changed.
 //!
-//! Invariant: a running node reaches its files only by these. The path of `--data` may lead to another's data by now.
+//! Invariant: a running node accesses its files only through these paths. The `--data` path may have come to point at
+//! another node's data since startup.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -22,7 +24,8 @@ use rustix::{
 
 use super::{disk_error, if_present, retry_open};
 
-/// A path below a held directory. One that is made from a plain path is resolved as usual.
+/// A path relative to an open ("held") directory handle. A `DataPath` converted from a plain path has no handle and is
+/// resolved normally.
 #[derive(Clone, Debug)]
 pub(crate) struct DataPath {
     held: Option<Arc<HeldDirectory>>,
@@ -32,31 +35,31 @@ pub(crate) struct DataPath {
 #[derive(Debug)]
 struct HeldDirectory {
     handle: RwLock<OwnedFd>,
-    /// The path by which it was opened, for messages.
+    /// The path that the directory was opened with, for use in messages.
     display_path: PathBuf,
 }
 
-/// Identifies a file for as long as it exists.
+/// A device and inode number, which uniquely identify a file for as long as it exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileId {
     pub(crate) device: u64,
     inode: u64,
 }
 
-/// What a path leads to, compared with the file that the node expects there.
+/// The result of checking whether a path still refers to the file that the node expects there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
-    /// The node's own file.
+    /// The path refers to the node's own file.
     Own,
-    /// The node's own file, which another program has truncated or overwritten.
+    /// The path refers to the node's own file, but another program truncated or overwrote it.
     Changed,
-    /// Nothing.
+    /// Nothing exists at the path.
     Absent,
-    /// Another file.
+    /// The path refers to a different file.
     Foreign,
 }
 
-/// The metadata of a file.
+/// File metadata, as returned by `stat`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stat {
     pub(crate) id: FileId,
@@ -92,18 +95,19 @@ impl<P: Into<PathBuf>> From<P> for DataPath {
 }
 
 impl DataPath {
-    /// Holds the directory that has this path now.
+    /// Opens the directory that is currently at `path`, and returns a path anchored at that directory handle.
     pub(crate) fn hold(path: &Path) -> io::Result<Self> {
         let held = HeldDirectory { handle: RwLock::new(File::open(path)?.into()), display_path: path.to_owned() };
         Ok(Self { held: Some(Arc::new(held)), relative: PathBuf::new() })
     }
 
-    /// Lets all paths of this held directory begin at another one.
+    /// Replaces this path's directory handle with a handle to `directory`. This affects all paths that share the
+    /// handle.
     pub(super) fn hold_instead(&self, directory: &Self) -> io::Result<()> {
         let Some(held) = &self.held else { return Ok(()) };
         let successor = directory.open(OFlags::RDONLY)?;
 
-        // The descriptor keeps its number, which is part of each alias.
+        // Use `dup2` to keep the descriptor number, which is part of every path returned by `alias`.
         let mut handle = held.handle.write().unwrap_or_else(PoisonError::into_inner);
         rustix::io::dup2(successor, &mut handle)?;
         Ok(rustix::io::fcntl_setfd(&*handle, FdFlags::CLOEXEC)?)
@@ -125,21 +129,22 @@ impl DataPath {
         Self { held: self.held.clone(), relative }
     }
 
-    /// The part below the held directory.
+    /// Returns the path relative to the open directory handle.
     pub(super) fn relative(&self) -> &Path {
         &self.relative
     }
 
-    /// The path as the operator knows it.
+    /// Returns the full path as the operator configured it, for use in messages.
     pub(crate) fn display_path(&self) -> PathBuf {
         let mut path = self.held.as_ref().map(|held| held.display_path.clone()).unwrap_or_default();
         path.extend(&self.relative);
         path
     }
 
-    /// A plain path for sled and for sockets, which take no handles. It is valid while `self` exists.
+    /// Returns a plain path through `/proc/self/fd` for sled and sockets, which don't accept directory handles. The
+    /// path is valid for as long as `self` exists.
     ///
-    /// *Limit*: without `/proc` it is the given path, which may lead elsewhere.
+    /// *Limitation*: without `/proc`, this falls back to the configured path, which may now point somewhere else.
     pub(crate) fn alias(&self) -> PathBuf {
         let link = self.held.as_ref().map(|held| {
             let handle = held.handle.read().unwrap_or_else(PoisonError::into_inner);
@@ -151,12 +156,12 @@ impl DataPath {
         }
     }
 
-    /// Converts a system error, with what was attempted on this path.
+    /// Converts an I/O error into a `DiskError` that names this path and the attempted operation, `what`.
     pub(super) fn error(&self, what: &str, error: &io::Error) -> DiskError {
         disk_error(what, &self.display_path(), error)
     }
 
-    /// Opens a file, and waits while too many are open.
+    /// Opens the file, waiting and retrying while too many files are open.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
         retry_open(|| self.try_open(flags))
     }
@@ -166,7 +171,7 @@ impl DataPath {
         self.call(|at, path| system::openat(at, path, flags | OFlags::CLOEXEC, mode)).map(File::from)
     }
 
-    /// Creates a file, unless something has its name.
+    /// Creates a new file, and fails if the path already exists.
     pub(super) fn create_new(&self) -> io::Result<File> {
         self.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)
     }
@@ -175,18 +180,18 @@ impl DataPath {
         self.call(|at, path| system::statat(at, path, AtFlags::empty())).map(Stat::from)
     }
 
-    /// The same without following a symbolic link.
+    /// Returns the file's metadata without following a symbolic link.
     pub(super) fn lstat(&self) -> io::Result<Stat> {
         self.call(|at, path| system::statat(at, path, AtFlags::SYMLINK_NOFOLLOW)).map(Stat::from)
     }
 
-    /// Checks whether this path leads to `file`. It compares inodes, so it never returns [`Probe::Changed`].
+    /// Checks whether this path refers to `file`. Only inodes are compared, so the result is never [`Probe::Changed`].
     pub(super) fn probe(&self, file: &File) -> io::Result<Probe> {
         let Some(found) = if_present(self.stat())? else { return Ok(Probe::Absent) };
         Ok(if found.id == Stat::of(file)?.id { Probe::Own } else { Probe::Foreign })
     }
 
-    /// The space on the file system of this directory.
+    /// Returns the disk space statistics of the file system that contains this directory.
     pub(crate) fn disk_space(&self) -> io::Result<StatVfs> {
         if self.held.is_some() && self.relative.as_os_str().is_empty() {
             return self.call(|at, _| system::fstatvfs(at));
@@ -194,7 +199,7 @@ impl DataPath {
         Ok(system::fstatvfs(self.open(OFlags::RDONLY)?)?)
     }
 
-    /// The names in a directory; none if it does not exist.
+    /// Returns the names of the directory's entries, or an empty list if the directory does not exist.
     pub(super) fn list(&self) -> io::Result<Vec<OsString>> {
         let directory = match self.open(OFlags::RDONLY | OFlags::DIRECTORY) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -208,7 +213,8 @@ impl DataPath {
         Ok(names)
     }
 
-    /// The same for those that this program may have made, which are all UTF-8.
+    /// Returns the names of the directory's entries that are valid UTF-8, which includes every name that kv itself
+    /// creates.
     pub(super) fn list_text(&self) -> io::Result<Vec<String>> {
         Ok(self.list()?.into_iter().filter_map(|name| name.into_string().ok()).collect())
     }
@@ -217,7 +223,7 @@ impl DataPath {
         self.call(|at, path| system::mkdirat(at, path, Mode::from_raw_mode(0o777)))
     }
 
-    /// Creates a directory with its parents, unless it exists, and syncs its name.
+    /// Creates the directory and any missing parents, and fsyncs their directory entries.
     pub(super) fn create_directories(&self) -> io::Result<()> {
         let mut missing = Vec::new();
         for ancestor in self.relative.ancestors() {
@@ -229,7 +235,7 @@ impl DataPath {
         }
 
         for directory in missing.iter().rev() {
-            // Another thread may have been quicker.
+            // Another thread may have created the directory first.
             if let Err(error) = directory.create_directory()
                 && !directory.is_directory()?
             {
@@ -243,19 +249,19 @@ impl DataPath {
         Ok(if_present(self.stat())?.is_some_and(|stat| stat.kind.is_dir()))
     }
 
-    /// Syncs a file, or the entries of a directory.
+    /// Fsyncs the file or directory at this path.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.open(OFlags::RDONLY)?.sync_all()
     }
 
-    /// Renames within the same held directory, and replaces a file that has the new name.
+    /// Renames this path to `to`, replacing any existing file. Both paths must share the same directory handle.
     pub(super) fn rename_over(&self, to: &Self) -> io::Result<()> {
         self.call(|at, path| system::renameat(at, path, at, &to.relative))
     }
 
-    /// The same, but fails if something has the new name.
+    /// Renames this path to `to`, and fails if `to` already exists. Both paths must share the same directory handle.
     pub(super) fn rename(&self, to: &Self) -> io::Result<()> {
-        // Kernels, sandboxes and file systems that lack this call refuse it with various errors.
+        // Kernels, sandboxes and file systems that don't support this call reject it with a variety of errors.
         #[cfg(any(target_os = "linux", target_vendor = "apple"))]
         match self.call(|at, path| system::renameat_with(at, path, at, &to.relative, system::RenameFlags::NOREPLACE)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists && error.raw_os_error() != Some(super::EIO) => {}

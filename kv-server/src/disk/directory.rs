@@ -2,21 +2,21 @@
 //!
 //! | name | content |
 //! |---|---|
-//! | `lock` | locked while a process uses the directory |
-//! | `identity` | format, node id, incarnation, and the cluster's founding record once it is known |
-//! | `map` | the newest map of the cluster |
-//! | `starts` | its starts, the last known start of each peer, and whether a peer has refused it as a copy |
-//! | `runs` | when the last runs began and how they ended; it may be deleted at any time |
-//! | `limits` | the memory budget of the last run, and the room that it kept on the disk |
-//! | `promises-MICROS` | with read leases: an empty file that names how long the node's promises last |
-//! | `log/` | segments of the log |
+//! | `lock` | locked while a process is using the directory |
+//! | `identity` | format version, node id, incarnation, and the cluster's bootstrap record once it is known |
+//! | `map` | the latest shard map |
+//! | `starts` | this node's starts, each peer's last known start, and whether a peer rejected the directory as a copy |
+//! | `runs` | when recent runs started and how they ended; may be deleted at any time |
+//! | `limits` | the memory budget and the reserved disk space of the last run |
+//! | `promises-MICROS` | with read leases: an empty file whose name gives the duration of the node's lease promises |
+//! | `log/` | WAL segments |
 //! | `checkpoints/` | base and delta files |
-//! | `index/` | the key index, which may be deleted at any time |
-//! | `set-aside/` | foreign files that were in the node's way, and those that a recovery has skipped |
-//! | `member-K/` | the data directory of a further member of the host |
+//! | `index/` | the key index; may be deleted at any time |
+//! | `set-aside/` | foreign files that the node moved out of its way, and files that a recovery skipped |
+//! | `member-K/` | the data directory of an additional member of the host |
 //!
-//! The core decides which of these may exist without which others (`kv_core::node::open_log`). Messages about it are
-//! written here.
+//! The core decides which combinations of these files are valid (`kv_core::node::open_log`). This module produces the
+//! corresponding error messages.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -44,17 +44,18 @@ use crate::support::stop::{Failure, Trouble};
 pub(super) const LOCK_PATH: &str = "lock";
 pub(crate) const LIMITS_PATH: &str = "limits";
 
-/// Most members of a host. More are refused as a mistake.
+/// Maximum number of members (nodes) in one server process. A higher number is rejected as a configuration mistake.
 pub(crate) const HOST_MEMBERS_MAX: u16 = 64;
 
-/// The directory of a further member, within that of the first.
+/// Returns the data directory of a host's additional member, which is a subdirectory of the first member's.
 pub(crate) fn member_directory(first: &Path, number: u16) -> PathBuf {
     first.join(format!("member-{number}"))
 }
 
-/// Returns the numbers of the further members that have a data directory within `first`.
+/// Returns the numbers of the host's additional members that have a data directory inside `first`, the first member's
+/// directory.
 pub(crate) fn stored_members(first: &Path) -> Result<Vec<u16>, DiskError> {
-    // If `first` is inaccessible, the error should not name a member that may not exist.
+    // Check `first` itself, so that if it is inaccessible the error doesn't name a member that may not exist.
     exists(&first.join(IDENTITY_PATH))?;
 
     let mut numbers = Vec::new();
@@ -68,7 +69,7 @@ pub(crate) fn stored_members(first: &Path) -> Result<Vec<u16>, DiskError> {
     Ok(numbers)
 }
 
-/// Checks whether a path leads to a file or directory. Unlike [`Path::exists`], it reports a failed `stat`.
+/// Checks whether a path exists. Unlike [`Path::exists`], returns an error if `stat` fails.
 pub(crate) fn exists(path: &Path) -> Result<bool, DiskError> {
     Ok(if_present(path.metadata()).map_err(|error| disk_error("look at", path, &error))?.is_some())
 }
@@ -78,7 +79,8 @@ pub(super) fn check_links(data: &Path) -> Result<(), DiskError> {
     ["log", "checkpoints"].iter().try_for_each(|name| check_link(&data.join(name)))
 }
 
-/// Rejects a dangling symbolic link. Its disk may only be unmounted, so its files don't count as lost.
+/// Fails if `path` is a dangling symbolic link. The target disk may just be unmounted, so its files must not be treated
+/// as lost.
 pub(super) fn check_link(path: &Path) -> Result<(), DiskError> {
     if exists(path)? {
         return Ok(());
@@ -94,42 +96,44 @@ pub(super) fn check_link(path: &Path) -> Result<(), DiskError> {
     Err(DiskError::new(DiskErrorKind::NotFound, message))
 }
 
-/// A directory that this process uses exclusively.
+/// A node's data directory, locked for exclusive use by this process.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
     root: DataPath,
-    /// Present once a node runs here.
+    /// The guarded files through which the identity is written. Set once a node is running in this directory.
     guarded: Option<GuardedFiles>,
     identity: Option<IdentityFile>,
-    /// The whole identity of a node that did not take part in the founding.
+    /// The full identity of a node that joins an existing cluster, or `None` for an initial member.
     joiner: Option<JoinerFile>,
     lock: DirectoryLock,
 }
 
-/// No other process can use the directory until this and all its clones are dropped.
+/// An exclusive lock on a data directory. No other process can use the directory until this value and all its clones
+/// are dropped.
 #[derive(Clone, Debug)]
 pub struct DirectoryLock {
-    /// Holds the lock.
+    /// The open lock file. Closing it releases the lock.
     pub(super) _file: Arc<File>,
 }
 
-/// Why a data directory can't be used. The message says what to do.
+/// The reason why a data directory can't be used. The message tells the operator what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Another process uses it.
+    /// Another process is using the data directory.
     #[error("{0}")]
     InUse(String),
-    /// Its format is unknown to this version.
+    /// The data directory has a format that this version does not support.
     #[error("{0}")]
     UnknownFormat(String),
-    /// It belongs to another node or cluster.
+    /// The data directory belongs to another node or cluster, is an outdated copy, or is part of an unfinished
+    /// recovery.
     #[error("{0}")]
     Foreign(String),
-    /// Its content is damaged.
+    /// The contents of the data directory are corrupt.
     #[error("{0}")]
     Damaged(String),
-    /// The system returned an error.
+    /// An I/O operation on the data directory failed.
     #[error("{0}")]
     Disk(DiskError),
 }
@@ -153,23 +157,26 @@ impl From<DiskError> for DirectoryError {
 }
 
 impl DataDirectory {
-    /// Opens a directory for this node, and creates it if it does not exist. Node 0 stands for the one that it belongs
-    /// to.
+    /// Opens and locks the data directory of `node`, creating it if it does not exist. Node id 0 matches whichever node
+    /// owns the directory.
     ///
     /// # Errors
-    /// If it is in use, belongs to another node, is damaged, has an unknown format, or can't be read.
+    /// Fails if the directory is in use, belongs to another node, is corrupt, has an unknown format, or can't be read.
     pub fn open(path: &Path, node: NodeId) -> Result<Self, DirectoryError> {
         Self::open_as(path, node, |_| false)
     }
 
-    /// The same for a node that is to run, and that `joins` a cluster or founds one. A node that was refused on an empty
-    /// disk has left an identity. If that does not fit how it is started now, the directory counts as empty.
+    /// Opens and locks the data directory for a node that is about to run. `joins` says whether the node joins a
+    /// cluster or bootstraps one.
+    ///
+    /// A node that was rejected while its disk was empty leaves an identity file behind. If that identity doesn't match
+    /// how the node is started now, the directory is treated as empty.
     pub(crate) fn open_to_serve(path: &Path, node: NodeId, joins: bool) -> Result<Self, DirectoryError> {
         Self::open_as(path, node, |file| (joins || file.node != node) && is_uncommitted_to_bootstrap(file))
     }
 
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
-        // The directory is locked before any read, so that no other process changes the files meanwhile.
+        // Lock the directory before reading anything, so that no other process can change the files concurrently.
         create_synced(path)?;
         let root = DataPath::hold(path).map_err(|error| disk_error("open", path, &error))?;
         let lock = lock(&root)?;
@@ -195,8 +202,8 @@ impl DataDirectory {
 
         check_links(path)?;
 
-        // The log is created before the identity. So it is not missing because of a crash, and an empty one would
-        // forget the node's votes.
+        // The WAL directory is created before the identity file, so a crash can't explain its absence. Starting with an
+        // empty WAL would lose the node's votes.
         if identity.is_some() && !exists(&path.join("log"))? {
             return Err(DirectoryError::Damaged(format!(
                 "{} has an identity but no log: what this node had acknowledged is gone; if the directory `log` was \
@@ -215,43 +222,46 @@ impl DataDirectory {
         })
     }
 
-    /// The identity of the node; `None` if the directory was never used. A node that joins has the id 0 until the
-    /// cluster has admitted it.
+    /// Returns the node's identity, or `None` if the directory was never used. A joining node has id 0 until the
+    /// cluster admits it.
     #[must_use]
     pub fn identity(&self) -> Option<&IdentityFile> {
         self.identity.as_ref()
     }
 
-    /// The whole identity of a node that joins, or has joined; `None` for one that takes part in a founding.
+    /// Returns the full identity of a node that is joining or has joined an existing cluster, or `None` for a node that
+    /// takes part in the bootstrap.
     #[must_use]
     pub fn joiner(&self) -> Option<&JoinerFile> {
         self.joiner.as_ref()
     }
 
-    /// Whether it contains checkpoints.
+    /// Returns whether the data directory contains checkpoints of any replica.
     ///
     /// # Errors
-    /// If it can't be read.
+    /// Fails if the directory can't be read.
     pub fn has_checkpoints(&self) -> Result<bool, DirectoryError> {
-        // A disk of their own has `lost+found`.
+        // Ignore other entries, such as `lost+found` when the checkpoints are on a dedicated disk.
         let is_replica = |name: &String| name.trim_start_matches('r').parse::<u64>().is_ok();
         Ok(self.files().list("checkpoints")?.iter().any(is_replica))
     }
 
-    /// The lock, for those who use the directory for longer than `self` exists.
+    /// Returns a handle to the directory lock, for callers that keep using the directory after `self` is dropped.
     #[must_use]
     pub fn lock(&self) -> DirectoryLock {
         self.lock.clone()
     }
 
-    /// Counts the directory as empty if it has only asked to join. It has promised nothing then.
+    /// Treats the directory as empty if its node requested to join a cluster but was never admitted. This is safe
+    /// because such a node has not made any commitments yet.
     pub(crate) fn forget_unanswered_join(&mut self) {
         if self.joiner.take_if(|joiner| joiner.admittance.is_none()).is_some() {
             self.identity = None;
         }
     }
 
-    /// A handle for whoever takes the directory over from the owner of this one.
+    /// Returns a second handle to this data directory, sharing its lock, for a component that takes over from the
+    /// current owner.
     pub(crate) fn successor(&self) -> Self {
         Self {
             path: self.path.clone(),
@@ -263,37 +273,37 @@ impl DataDirectory {
         }
     }
 
-    /// The directory itself, also if it has another path by now.
+    /// Returns a path that refers to the data directory even if the directory was moved after it was opened.
     pub(crate) fn root(&self) -> &DataPath {
         &self.root
     }
 
-    /// Its files, without a guard.
+    /// Returns direct access to the data directory's files, bypassing the file guard.
     pub(crate) fn files(&self) -> RealFiles {
         RealFiles::at(self.root.clone())
     }
 
-    /// Writes the identity by these files from now on.
+    /// Makes all later writes of the identity file go through the given guarded files.
     pub(crate) fn guard_with(&mut self, files: GuardedFiles) {
         self.guarded = Some(files);
     }
 
-    /// Its path.
+    /// Returns the path that the data directory was opened with.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The path of an entry.
+    /// Returns the path of the entry `name` in the data directory.
     #[must_use]
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// Writes and syncs `identity`. The log must exist already.
+    /// Writes and fsyncs the `identity` file. The WAL directory must already exist.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the file can't be written.
     pub fn write_identity(&mut self, identity: IdentityFile) -> Result<(), DirectoryError> {
         match &mut self.guarded {
             Some(files) => identity.store(files)?,
@@ -303,10 +313,10 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Writes and syncs `identity` for a node that joins. The log must exist already.
+    /// Writes and fsyncs the `identity` file of a joining node. The WAL directory must already exist.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the file can't be written.
     pub fn write_joiner(&mut self, joiner: JoinerFile) -> Result<(), DirectoryError> {
         match &mut self.guarded {
             Some(files) => joiner.store(files)?,
@@ -318,13 +328,13 @@ impl DataDirectory {
     }
 }
 
-/// Whether no founding record can name this directory. A record names only members that are bound to the lowest one, and
-/// that one stores the record before it tells anybody.
+/// Checks whether it is certain that no bootstrap record refers to this identity. A record only includes members that
+/// are bound to the lowest-id member, and that member persists the record before sending it to anyone.
 fn is_uncommitted_to_bootstrap(file: &IdentityFile) -> bool {
     file.record.is_none() && file.lowest.is_none_or(|lowest| lowest == file.incarnation)
 }
 
-/// The part of a joiner's identity that founding members have too.
+/// Extracts the fields of a joining node's identity that it has in common with initial members.
 fn identity_of(joiner: &JoinerFile) -> IdentityFile {
     let admittance = joiner.admittance.as_ref();
     IdentityFile {
@@ -335,11 +345,13 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
     }
 }
 
-/// Creates the directory with its parents, and syncs their entries. Existing ones are synced too: an earlier start may
-/// have been interrupted before that, and a loss of power would remove them. Directories that this process may not open
-/// were not created by it; those of a file system that has nothing to sync are skipped as well.
+/// Creates a directory and its parents, and fsyncs their directory entries.
+///
+/// Existing directories are synced too, because an earlier start may have been interrupted before the fsync, and a
+/// power loss would then remove them. Syncing stops at the first ancestor that this process has no permission to open,
+/// since the process can't have created it. Directories on file systems that don't support fsync are skipped.
 pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
-    // Only the node's user may enter a new directory. One that exists keeps its mode.
+    // Make a new directory accessible only to the node's user. An existing directory keeps its mode.
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
     let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
     made.map_err(|error| disk_error("make", path, &error))?;
@@ -357,9 +369,9 @@ pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Whether a directory can't be synced because of its file system, and not because of a failure. Linux returns `EINVAL`
-/// for file systems without this call (autofs, squashfs, proc), and fsync(2) mentions `EROFS` as well; other systems
-/// return that it is not supported.
+/// Checks whether a directory fsync failed only because the file system does not support it. Linux returns `EINVAL` for
+/// such file systems (autofs, squashfs, proc), and fsync(2) also mentions `EROFS`. Other systems return a "not
+/// supported" error.
 fn is_sync_unsupported(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, ReadOnlyFilesystem, Unsupported};
     matches!(error.kind(), InvalidInput | ReadOnlyFilesystem | Unsupported)
@@ -379,7 +391,8 @@ pub(super) fn lock(directory: &DataPath) -> Result<File, DirectoryError> {
     }
 }
 
-/// Checks that no recovery and no copy stands in the way of a start.
+/// Fails if the node must not start from this directory, because a recovery of it is unfinished or because it is marked
+/// as an outdated copy.
 fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), DirectoryError> {
     let path = shown_path(path);
     if starts.is_recovering() {
@@ -390,7 +403,7 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
     }
     match starts.refused_by() {
         None => Ok(()),
-        // A node names itself if it has found that out only after its peers had accepted it.
+        // A node records its own id if it only detected the outdated copy after its peers had accepted it.
         Some(by) if by == node => Err(DirectoryError::Foreign(format!(
             "{path} is a copy that must not be used: it lacks writes that node {node} had acknowledged. {}",
             accepted_copy_advice(node)
@@ -403,7 +416,7 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
     }
 }
 
-/// The error for a directory whose starts can't be read or stored.
+/// Converts a failure to read or write the `starts` file into a `DirectoryError`.
 pub(crate) fn starts_error(path: &Path, error: IdentityError) -> DirectoryError {
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),
@@ -468,7 +481,7 @@ mod tests {
 
     #[test]
     fn a_parent_may_lack_syncs_but_must_not_fail() {
-        // EIO, EINVAL and EROFS have these numbers on every Unix.
+        // EIO, EINVAL and EROFS have the same numbers on every Unix.
         let io_error = 5;
         let invalid = 22;
         let read_only = 30;

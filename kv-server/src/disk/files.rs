@@ -1,7 +1,8 @@
-//! Files on a real file system, below one root directory. A running node has [guarded ones](super::GuardedFiles) instead.
+//! File access on a real file system, confined to one root directory. A running node uses [guarded
+//! files](super::GuardedFiles) instead.
 //!
-//! A written file stays open until it is synced. That way the sync returns errors of the kernel's write-back, which
-//! would otherwise be lost with the handle. Paths that could leave the root are refused.
+//! A file that was written to stays open until it is synced, so that the fsync reports kernel write-back errors, which
+//! would be lost if the handle were closed. Paths that could escape the root are rejected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,43 +21,43 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, copies, removal};
 
-/// The largest unit of the page cache on common machines. The kernel drops a unit only as a whole.
+/// Size of the largest page cache unit on common machines. The kernel can only evict such a unit as a whole.
 const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Files below a root directory.
+/// Provides access to the files under a root directory on the real file system.
 #[derive(Debug)]
 pub struct RealFiles {
     root: DataPath,
-    /// Files with unsynced writes.
+    /// Open handles of the files that have unsynced writes.
     unsynced: BTreeMap<PathBuf, File>,
-    /// Directories whose entries are synced.
+    /// Directories whose entry in their parent directory is known to be fsynced.
     durable: BTreeSet<PathBuf>,
-    /// The first I/O error of a call that reads a file.
+    /// The first I/O error that occurred while reading a file.
     read_error: Option<DiskError>,
 }
 
 impl RealFiles {
-    /// Opens a root directory, and creates it if it does not exist.
+    /// Opens a root directory, creating it if it does not exist.
     ///
     /// # Errors
-    /// If it can't be created.
+    /// Fails if the directory can't be created.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, DiskError> {
         let root = DataPath::from(root);
         root.create_directories().map_err(|error| root.error("make", &error))?;
         Ok(Self::at(root))
     }
 
-    /// Uses a root directory that exists.
+    /// Creates an accessor for the files under an existing root directory.
     pub(crate) fn at(root: impl Into<DataPath>) -> Self {
         Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new(), read_error: None }
     }
 
-    /// Returns the first I/O error of a call that reads a file. A missing file does not count.
+    /// Returns the first I/O error that occurred while reading a file, not counting "not found" errors.
     pub(crate) fn read_error(&self) -> Option<&DiskError> {
         self.read_error.as_ref()
     }
 
-    /// Makes a call that reads the file at `path`, and keeps its error for [`Self::read_error`].
+    /// Runs `call`, which reads the file at `path`, and records any error for [`Self::read_error`].
     fn track_read_error<T>(
         &mut self,
         path: &str,
@@ -73,7 +74,7 @@ impl RealFiles {
         join_within_root(&self.root, relative)
     }
 
-    /// Forgets the state of a path and everything below it.
+    /// Discards the open handles and fsync state tracked for `path` and everything under it.
     fn forget(&mut self, path: &DataPath) {
         let path = path.relative();
         let from_path = (Bound::Included(path), Bound::Unbounded);
@@ -86,13 +87,13 @@ impl RealFiles {
     }
 }
 
-/// Of the ascending paths from `path` on, those that begin with it. They come first, since paths are ordered by their
-/// components: `1/a` is before `1.tmp`, although its bytes are not.
+/// Returns the paths that are equal to or under `path`, given a sorted iterator that starts at `path`. They all come
+/// first because paths are ordered by component: `1/a` sorts before `1.tmp`, although it would not bytewise.
 fn at_or_below<'a>(path: &Path, ascending: impl Iterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
     ascending.take_while(|other| other.starts_with(path)).cloned().collect()
 }
 
-/// Joins a path to a root, unless it could leave that.
+/// Appends `relative` to `root`, and fails if the result could escape the root.
 pub(super) fn join_within_root(root: &DataPath, relative: &str) -> Result<DataPath, DiskError> {
     if Path::new(relative).components().all(|component| matches!(component, Component::Normal(_))) {
         Ok(root.join(relative))
@@ -109,7 +110,7 @@ pub(super) fn sync_directory(path: &DataPath) -> Result<(), DiskError> {
     path.sync().map_err(|error| path.error("sync", &error))
 }
 
-/// Reads up to `bytes_max` bytes; fewer only at the end of the file.
+/// Reads up to `bytes_max` bytes at `offset`. Returns fewer only at the end of the file.
 pub(super) fn read_at(file: &File, offset: u64, bytes_max: usize) -> io::Result<Bytes> {
     let rest = file.metadata()?.len().saturating_sub(offset);
     let mut bytes = vec![0; usize::try_from(rest).unwrap_or(usize::MAX).min(bytes_max)];
@@ -117,14 +118,16 @@ pub(super) fn read_at(file: &File, offset: u64, bytes_max: usize) -> io::Result<
     Ok(bytes.into())
 }
 
-/// The start and the length of the windows that a reader in sequence enters with these bytes, if any.
+/// Returns the offset and total length of the page cache windows (`CACHE_WINDOW_BYTES` each) that a sequential reader
+/// enters when it reads the given range, or `None` if it enters no new window.
 pub(super) fn cache_windows(offset: u64, bytes: u64) -> Option<(u64, NonZeroU64)> {
     let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
     Some((from, NonZeroU64::new(to - from)?))
 }
 
-/// Asks the kernel to drop the synced pages of a file from its cache: so many bytes from `offset` on, or all. It keeps pages that
-/// reach beyond that range. If it keeps some, reading the file proves less, with no other effect.
+/// Advises the kernel to evict a file's synced pages from the page cache, for `bytes` bytes starting at `offset`, or to
+/// the end of the file if `bytes` is `None`. Pages that extend beyond the range stay cached. If some pages stay, the
+/// only effect is that rereading the file verifies less of what is on disk.
 pub(super) fn drop_page_cache(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
     let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
@@ -148,8 +151,8 @@ impl FileDisk for RealFiles {
             match made.create_directory() {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                    // The directory may be left from a process that ended before its sync, so it is synced once all the
-                    // same.
+                    // The directory may have been created by a process that exited before syncing it, so sync it once
+                    // anyway.
                     if self.durable.contains(made.relative()) {
                         continue;
                     }
@@ -180,7 +183,7 @@ impl FileDisk for RealFiles {
         };
         file.sync_all().map_err(|error| path.error("sync", &error))?;
 
-        // The cached pages go, so that a later check of the file reads what the disk has.
+        // Evict the cached pages, so that a later verification of the file reads from the disk.
         drop_page_cache(&file, 0, None);
         Ok(())
     }
@@ -218,14 +221,15 @@ impl FileDisk for RealFiles {
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
         let (from, to) = (self.path(from)?, self.path(to)?);
-        // A handle or a sync that is remembered under either name would afterwards belong to another file.
+        // After the rename, any handle or fsync state tracked under either name would refer to the wrong file.
         self.forget(&from);
         self.forget(&to);
         from.rename_over(&to).map_err(|error| from.error("rename", &error))
     }
 
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
-        // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
+        // File systems reject hard links with many different errors. If the disk is full or failing, the fallback copy
+        // fails too.
         Ok(self.path(from)?.hard_link(&self.path(to)?).is_ok())
     }
 
@@ -268,7 +272,7 @@ mod tests {
     fn a_removal_forgets_all_below_its_path_and_nothing_beside_it() {
         let root = tempfile::tempdir().unwrap();
         let mut files = RealFiles::at(root.path());
-        // By their bytes, two of the neighbours stand between `1` and `1/a`.
+        // In bytewise order, two of these siblings sort between `1` and `1/a`.
         let neighbours = ["0", "1-old", "1.tmp", "10", "2"];
         for directory in neighbours.into_iter().chain(["1", "1/a", "1/a/b", "1/z"]) {
             files.create_directory(directory).unwrap();
@@ -286,7 +290,8 @@ mod tests {
         assert_eq!(files.durable.len(), neighbours.len());
     }
 
-    /// Bytes that were read from devices for this process; `None` if the system does not report it.
+    /// Returns the number of bytes that this process has read from storage devices, or `None` if the system does not
+    /// report it.
     #[cfg(target_os = "linux")]
     fn bytes_from_devices() -> Option<u64> {
         let told = std::fs::read_to_string("/proc/self/io").ok()?;
@@ -296,7 +301,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn what_is_synced_is_read_from_the_device() {
-        // The files are beside the test program, since /tmp may be in memory.
+        // Put the files next to the test binary, since /tmp may be an in-memory file system.
         let program = std::env::current_exe().unwrap();
         let directory = tempfile::tempdir_in(program.parent().unwrap()).unwrap();
         let mut files = RealFiles::open(directory.path().join("checkpoints")).unwrap();

@@ -1,4 +1,4 @@
-//! `kv-server serve` runs a host until a signal or a failure ends it.
+//! `kv-server serve` runs a host (a process with one or more nodes) until it receives a shutdown signal or fails.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
@@ -19,15 +19,15 @@ use tokio::{
 
 use crate::{cli, logging, output::print_line, supervisor};
 
-/// A busy node may need more files than a lower limit allows.
+/// Recommended minimum for the open file limit. A busy node may run out of file descriptors below this.
 const OPEN_FILES_RECOMMENDED: u64 = 16_384;
-/// Open files that the node asks for first where the system names no hard limit.
+/// The open file limit to request first on systems that report no hard limit.
 const FILES_WITHOUT_HARD_LIMIT: u64 = 1 << 20;
 
 const AUTHENTICATION_SUMMARY: &str =
     "TLS required, authentication on: peers need certificates, and each user has only its rights";
 
-/// Runs the node.
+/// Runs the `serve` command: starts the host's nodes and blocks until they exit.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
     let logger = logging::init(keys.log_level())?;
@@ -42,7 +42,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     let ending = runtime.block_on(async {
-        // Signals are handled before the node starts, so that none is missed.
+        // Install the signal handlers before starting the node, so that no signal is missed.
         let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
@@ -63,7 +63,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Prints what runs, and where.
+/// Prints the startup banner: the version, the node's cluster, data directory and addresses, and a security summary.
 fn print_banner(host: &Host, config: &Config) {
     let first = host.first();
     let data = shown_path(&config.data);
@@ -93,7 +93,8 @@ fn print_banner(host: &Host, config: &Config) {
     print_line(if first.has_users() { AUTHENTICATION_SUMMARY } else { security_summary(config) });
 }
 
-/// The first signal shuts the node down after the delay, the second kills it.
+/// Handles signals until the host exits. The first SIGTERM or SIGINT starts a graceful shutdown after `delay`, and the
+/// second kills the nodes. SIGHUP reloads the certificates.
 async fn wait_for_exit(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
     let mut is_stopping = false;
     let mut shutdown_at = None;
@@ -124,7 +125,7 @@ async fn wait_for_exit(host: &Host, delay: Duration, [terminate, interrupt, hang
     }
 }
 
-/// Says how a node with this configuration is protected.
+/// Returns a one-line summary of the configuration's TLS and access settings, for the startup banner.
 fn security_summary(config: &Config) -> &'static str {
     match config.tls.as_ref().map(|tls| (tls.mode, tls.client_certificates)) {
         Some((TlsMode::Require, ClientCertificates::Required | ClientCertificates::OrToken)) => {
@@ -141,7 +142,8 @@ fn security_summary(config: &Config) -> &'static str {
     }
 }
 
-/// SIGHUP means that a terminal was closed, or asks for a reload. Neither ends the node.
+/// Handles SIGHUP by reloading the TLS certificates. The signal means either a reload request or a closed terminal, and
+/// neither should stop the node.
 fn reload(server: &Server) {
     match server.reload_certificates() {
         Ok(true) => tracing::info!("SIGHUP: the node uses its new certificate files"),
@@ -166,11 +168,12 @@ pub(crate) fn raise_file_limit() {
     }
 }
 
-/// Raises the soft limit of open files as far as the system allows, and returns it.
+/// Raises the soft limit on open files as far as the system allows, and returns the resulting limit.
 fn raise_to_hard_limit() -> rustix::io::Result<u64> {
     let limit = getrlimit(Resource::Nofile);
     let Some(soft) = limit.current else { return Ok(u64::MAX) };
-    // macOS reports no hard limit, and yet refuses more than its kernel allows one process. So ask for less until it agrees.
+    // macOS reports no hard limit but still rejects values above the kernel's per-process maximum, so retry with lower
+    // values until one is accepted.
     let mut files = limit.maximum.unwrap_or(FILES_WITHOUT_HARD_LIMIT);
     while files > soft {
         match setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..limit }) {

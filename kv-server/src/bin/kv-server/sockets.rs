@@ -1,4 +1,5 @@
-//! `kv-server sockets` runs a socket server. The first signal drains it, and the second ends it at once.
+//! `kv-server sockets` runs a socket server. The first shutdown signal drains its connections, and the second makes it
+//! exit immediately.
 
 use std::process::ExitCode;
 
@@ -31,7 +32,7 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
 
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     let ended = runtime.block_on(serve(arguments.settings()));
-    // A lookup of a node's name may hang, and must not hold up the exit.
+    // A DNS lookup of a node's name may hang, and must not delay the exit.
     runtime.shutdown_background();
     ended
 }
@@ -39,7 +40,8 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
 async fn serve(settings: Settings) -> Result<ExitCode, Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
-    // Tools that renew certificates send SIGHUP. The server notices the files by itself, and only has to survive.
+    // Certificate renewal tools send SIGHUP. The server detects changed files automatically, so it only needs to
+    // survive the signal.
     let _hangup = signal(SignalKind::hangup()).map_err(system_error)?;
 
     let server = SocketServer::bind(settings)?;

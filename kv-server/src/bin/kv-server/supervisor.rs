@@ -1,4 +1,4 @@
-//! Tells systemd how the process is doing. Without `NOTIFY_SOCKET` it does nothing.
+//! Reports the process state to systemd. Does nothing unless `NOTIFY_SOCKET` is set.
 
 use std::{convert::Infallible, future::pending};
 
@@ -7,9 +7,11 @@ use kv_server::Server;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-/// Reports the start, and then feeds the watchdog while this thread and the event loops of these nodes take turns.
+/// Notifies systemd that startup is complete, then keeps resetting its watchdog for as long as this thread and the
+/// event loops of `nodes` are responsive.
 ///
-/// The start is complete once the ports are open. Readiness needs other nodes, whose units may wait for this one.
+/// Startup counts as complete once the ports are open. Waiting until the node is ready could deadlock: readiness
+/// depends on other nodes, whose systemd units may be waiting for this one.
 pub(crate) async fn report_running(nodes: Vec<&Server>) -> Infallible {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else { return pending().await };

@@ -1,16 +1,17 @@
-//! Keeps users' tokens out of error messages and the log. Messages quote arguments, variables and lines of the
-//! configuration file, and a token may have been pasted into any of them.
+//! Redacts user tokens from error messages and log output. Messages quote command-line arguments, environment variables
+//! and configuration file lines, and a token may have been pasted into any of them.
 
 use std::borrow::Cow;
 
 use clap::{Error, error::ErrorKind};
 
 const PREFIX: &[u8] = b"kv_";
-/// A token has 64 hexadecimal digits. So many of them count as one, so that a token that is cut short is hidden too.
+/// Minimum number of hexadecimal digits that is treated as a token. A full token has 64, but truncated tokens must be
+/// redacted too.
 const DIGITS_MIN: usize = 16;
 const HIDDEN: &[u8] = b"<hidden>";
 
-/// The text without the digits of any token.
+/// Returns `text` with the digits of every user token replaced by `<hidden>`.
 pub(crate) fn redact(text: &[u8]) -> Cow<'_, [u8]> {
     let mut shown = Vec::new();
     let mut rest = text;
@@ -22,7 +23,7 @@ pub(crate) fn redact(text: &[u8]) -> Cow<'_, [u8]> {
     if shown.is_empty() { Cow::Borrowed(text) } else { Cow::Owned([&shown, rest].concat()) }
 }
 
-/// The text before and behind the digits of its first token.
+/// Finds the first user token in `text` and returns the text before and after its digits.
 fn split_at_token(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let prefixes = text.windows(PREFIX.len()).enumerate().filter(|(_, found)| found.eq_ignore_ascii_case(PREFIX));
     prefixes.map(|(at, _)| text.split_at(at + PREFIX.len())).find_map(|(before, rest)| {
@@ -31,7 +32,8 @@ fn split_at_token(text: &[u8]) -> Option<(&[u8], &[u8])> {
     })
 }
 
-/// The same error of the command line, unless it shows a token. The help counts too, because it shows variables.
+/// Redacts user tokens from a command-line error, or returns the error unchanged if it contains none. This also covers
+/// the help output, which shows the values of environment variables.
 pub(crate) fn without_tokens(error: Error) -> Error {
     let text = error.to_string();
     let Cow::Owned(shown) = redact(text.as_bytes()) else { return error };

@@ -1,29 +1,37 @@
-//! Divides the memory that a node may use among its limits.
+//! Divides a node's memory budget among its individual memory limits.
 //!
-//! A node holds changes that are in no checkpoint yet, log entries for lagging followers, recent changes for watches,
-//! the indexes of its checkpoint files, unread responses, and queues for turns and connections. Each has a limit, and all
-//! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
-//! When a limit is reached, the node refuses writes as overloaded. The indexes grow with the data, so they get at least a
-//! fifth of any budget, and most of what is more than ample. The rest of that raises the limits of tables and log.
-//! Up to half of what the indexes leave unused caches rows and decompressed sections. While the data are smaller than
-//! the indexes' limit, up to a sixth of it caches the hashes of long records.
+//! A node uses memory for memtables, Raft log entries for lagging followers, recent changes for watches, the indexes of
+//! its checkpoint files, unread responses, and the queues of the event loop and of connections. Each has a limit, and
+//! all limits are derived from one budget. A large budget yields the default limits, and a smaller one scales them all
+//! down by the same factor. When a limit is reached, the node rejects writes as overloaded.
 //!
-//! A leader estimates the node's sessions from its own shards. So a node that only follows very busy shards can hold up
-//! to 32 MiB of sessions for each.
+//! The indexes grow with the data, so they get at least a fifth of any budget, plus most of any surplus beyond what the
+//! default limits need. The rest of the surplus raises the memtable and Raft log limits. Up to half of the unused index
+//! memory is used to cache rows and decompressed sections. While the data is smaller than the index limit, up to a
+//! sixth of that limit is used to cache the hashes of large records.
 //!
-//! Invariant: all memory limits follow from this budget, except a shard's limits of sessions and locks, which must be
+//! A leader estimates the node's session memory from its own shards. A node that is only a follower of very busy shards
+//! can therefore hold up to 32 MiB of sessions per shard.
+//!
+//! Invariant: all memory limits are derived from this budget, except a shard's session and lock limits, which must be
 //! equal on all replicas. A new limit needs a row in [`PARTS`].
 //!
-//! A limit counts less than the memory that is really used: tables have an index, and the allocator keeps freed memory.
-//! [`PARTS`] contains these factors, measured as resident memory under a
-//! load of new keys.
+//! Actual memory use is higher than the bytes that a limit counts, because memtables have an index and the allocator
+//! retains freed memory. [`PARTS`] contains these overhead factors, measured as resident memory under a workload that
+//! writes new keys.
 //!
-//! *Not included*: sessions, which leaders trim to stay below a quarter of their own budget and 256 MiB, and the locks of
-//! transactions, up to 16 MiB a replica, because both are part of the replicated state; writes that wait for locks, up to 8 MiB a shard, or for checkpoints, up to 8 MiB
-//! a node and less in a small budget; the one key for each 64 KiB that
-//! the index of a checkpoint file keeps even above its limit; and
-//! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
-//! limits of watches and of coordinated transactions shrink too, but have no part: a node without them would lose that memory.
+//! The budget does *not* include:
+//!
+//! - Sessions and transaction locks, because both are part of the replicated state. Leaders trim sessions to stay below
+//!   both a quarter of their own budget and 256 MiB. Locks take up to 16 MiB per replica.
+//! - Writes that are waiting for locks (up to 8 MiB per shard) or for checkpoints (up to 8 MiB per node, less with a
+//!   small budget).
+//! - The one key per 64 KiB that the index of a checkpoint file keeps even when it is over its limit.
+//! - Partially received peer messages. They have a separate limit so that client load can't cause a peer connection to
+//!   be closed.
+//!
+//! The limits for watches and coordinated transactions also scale down, but no share of the budget is reserved for
+//! them, because it would be wasted on a node that has neither.
 
 #[cfg(target_os = "linux")]
 mod system_limit;
@@ -40,55 +48,59 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// Smallest budget: the program itself and the smallest useful limits.
+/// Minimum memory budget: enough for the process itself and the smallest useful limits.
 pub(crate) const MEMORY_BYTES_MIN: usize = 128 * MIB;
-/// Memory of an empty node, which no limit counts: threads, and buffers of the log and of checkpoints.
+/// Memory used by an empty node and not covered by any limit: threads, and WAL and checkpoint buffers.
 const BASE_BYTES: usize = 64 * MIB;
-/// A budget that is enough for all default limits.
+/// A memory budget that is large enough for all default limits. Beyond it, the memtable and Raft log limits grow.
 const FULL_BUDGET_BYTES: usize = 2_048 * MIB;
-/// The share of the indexes in a budget that is less than ample, beyond [`BASE_BYTES`].
+/// Percentage of the memory budget above [`BASE_BYTES`] that goes to the key indexes when the budget is too small for
+/// the default limits.
 const INDEX_PERCENT: usize = 30;
-/// The limits of tables and log each grow by one of so many bytes by which a budget is more than ample.
+/// The memtable and Raft log limits each grow by the budget's surplus over `FULL_BUDGET_BYTES`, divided by this number.
 const GROWTH_DIVISOR: usize = 16;
-/// They grow by at most so much. Checkpoints are due at half of the tables' limit, and at 512 MiB of log in any case.
+/// Maximum amount by which a large budget raises each of the memtable and Raft log limits. Checkpoints are triggered at
+/// half of the memtable limit, and always at 512 MiB of log.
 const GROWTH_BYTES_MAX: usize = 768 * MIB;
-/// A shard's memtable may take one of so many bytes of its node's limit.
+/// With a large memory budget, one shard's memtable limit is the node-wide limit divided by this number.
 const SHARD_DIVISOR: usize = 16;
-/// It takes at most so much. Twelve shards then checkpoint just before the log on disk would force them to.
+/// Upper bound on the memtable limit of one shard. At this size, twelve shards checkpoint just before the size of the
+/// WAL would force them to.
 const MEMTABLE_BYTES_MAX: usize = 48 * MIB;
 
-/// Default limits, and the memory that each byte of them costs, in percent.
+/// The default memory limits in bytes, each paired with its actual memory cost as a percentage of the limit.
 const PARTS: [(usize, usize); 8] = [
-    (256 * MIB, 150), // tables
-    (256 * MIB, 120), // log entries kept for followers
+    (256 * MIB, 150), // memtables
+    (256 * MIB, 120), // Raft log entries kept for followers
     (UNREAD_BYTES_MAX, 100),
-    (64 * MIB, 100), // values read in a turn
-    (64 * MIB, 100), // requests that wait for a turn
-    (32 * MIB, 100), // peer messages that wait for a turn
-    (288 * MIB, 50), // queues to two peers, which share most of their memory with the log
-    (64 * MIB, 100), // history for watches, which may outlive the log entries that it shares its values with
+    (64 * MIB, 100), // values read in one event loop turn
+    (64 * MIB, 100), // requests queued for the event loop
+    (32 * MIB, 100), // peer messages queued for the event loop
+    (288 * MIB, 50), // send queues to two peers, which share most of their memory with the Raft log
+    (64 * MIB, 100), // watch history, which shares values with Raft log entries but may outlive them
 ];
 
-/// Memory limits of a node.
+/// A node's memory budget and the individual limits derived from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryBudget {
-    /// The budget that the others follow from.
+    /// The node's total memory budget, from which the other limits are derived.
     pub(crate) budget_bytes: usize,
-    /// Indexes of checkpoint files, with their filters. The caches of rows and sections borrow from their unused part.
+    /// Memory limit for the indexes of checkpoint files, including their Bloom filters. The row and section caches
+    /// borrow from the unused part.
     pub(crate) index_bytes: usize,
-    /// Unread responses of clients.
+    /// Maximum total size of the responses that clients have not read yet.
     pub(crate) unread_bytes_max: usize,
-    /// Events that wait for a turn.
+    /// Limits on the requests and peer messages queued for the event loop.
     pub(crate) inbox: Limits,
-    /// Factor for the queues to peers and for watches, in thousandths of their default limits.
+    /// Scale factor for the peer queue and watch limits, in thousandths of their defaults.
     pub(crate) scale_permille: usize,
-    /// Settings of the core, with its memory limits.
+    /// The core's settings, with their memory limits adjusted to the budget.
     pub(crate) settings: Settings,
 }
 
 impl MemoryBudget {
-    /// Divides `memory_bytes`, or the default budget if that is `None`. `unread_bytes_max` and limits in `settings`
-    /// that were set explicitly keep their values; 0 means that `unread_bytes_max` follows from the budget.
+    /// Derives the memory limits from `memory_bytes`, or from the default budget if it is `None`. Limits that were set
+    /// explicitly in `settings` keep their values, as does `unread_bytes_max` unless it is 0.
     pub(crate) fn new(memory_bytes: Option<usize>, unread_bytes_max: usize, settings: &Settings) -> Self {
         let budget_bytes = memory_bytes.unwrap_or_else(|| budget_bytes(1));
         let thousandths = scale_permille(budget_bytes);
@@ -100,7 +112,7 @@ impl MemoryBudget {
             set => set,
         };
 
-        // A large budget lets these two limits grow, but only while they have their usual values.
+        // A large budget raises these two limits, but only if they still have their default values.
         let growth = (budget_bytes.saturating_sub(FULL_BUDGET_BYTES) / GROWTH_DIVISOR).min(GROWTH_BYTES_MAX);
         let mut settings = settings.clone().shrunk_to(thousandths);
         let mut others = BASE_BYTES + shrunk(parts_bytes());
@@ -113,8 +125,8 @@ impl MemoryBudget {
             }
         }
 
-        // A shard's limit follows those of its node, or the memory would lie idle. A larger memtable absorbs more
-        // overwrites, and makes fewer deltas to merge.
+        // Raise the per-shard memtable limit along with the node-wide limits, or the extra memory would go unused. A
+        // larger memtable absorbs more overwrites and produces fewer deltas to compact.
         if settings.active_bytes_max == Settings::default().active_bytes_max && growth > 0 {
             let node_bytes = settings.tables_bytes_max.min(settings.kept_node_bytes_max);
             settings.active_bytes_max =
@@ -135,7 +147,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Publishes the budget and its parts as metrics.
+    /// Publishes the memory budget and the limits derived from it as metrics.
     pub(crate) fn publish(&self, metrics: &Metrics) {
         let tell = |name, text, bytes: usize| metrics.custom_gauge(name, text).set(bytes as f64);
         let settings = &self.settings;
@@ -191,8 +203,8 @@ impl MemoryBudget {
     }
 }
 
-/// Default budget of each of `nodes` nodes in this process. Together they get half of what the process may use. The
-/// rest is for the page cache, the kernel's buffers, and other programs.
+/// Returns the default memory budget per node for a process that runs `nodes` nodes. Together they get half of the
+/// memory available to the process. The rest is left for the page cache, kernel buffers and other programs.
 pub(crate) fn budget_bytes(nodes: usize) -> usize {
     #[cfg(target_os = "linux")]
     let usable = system_limit::usable_bytes();
@@ -202,14 +214,14 @@ pub(crate) fn budget_bytes(nodes: usize) -> usize {
     (usable / 2 / nodes.max(1)).max(MEMORY_BYTES_MIN)
 }
 
-/// Factor for the limits, in thousandths of their defaults.
+/// Returns the factor by which the default memory limits are scaled to fit the budget, in thousandths.
 fn scale_permille(budget_bytes: usize) -> usize {
     let free = budget_bytes.saturating_sub(BASE_BYTES);
     let index_bytes = (free / 100 * INDEX_PERCENT).max(budget_bytes / 5);
     (free.saturating_sub(index_bytes) / (parts_bytes() / 1_000)).min(1_000)
 }
 
-/// The memory that the default limits cost.
+/// Returns the total memory cost of the default limits, including overhead.
 fn parts_bytes() -> usize {
     PARTS.iter().map(|(bytes, percent)| bytes / 100 * percent).sum()
 }

@@ -1,21 +1,21 @@
-//! Reads how much memory this process may use: that of the machine, or the limit of its control groups.
+//! Determines how much memory this process may use: the machine's total memory or its cgroup limit, whichever is lower.
 //!
-//! Groups of version 1 and 2 may have a limit, and so may each of their parent groups. The smallest applies. Anything
-//! that is not a number means no limit: `max`, a missing file, unreadable text. So does 0, since nothing could run
-//! within it.
+//! Both v1 and v2 cgroups can have a limit, and so can each of their ancestors. The smallest limit applies. Anything
+//! that is not a number, such as `max`, a missing file or unreadable text, means no limit. So does 0, since no process
+//! could run within that limit.
 //!
-//! *Limitation*: limits of groups above the root of a container's mount are not visible in version 2.
+//! *Limitation*: with cgroup v2, the limits of groups above the root of a container's mount are not visible.
 
 use std::path::{Path, PathBuf};
 
 use procfs::{FromBufRead, ProcessCGroups, process::MountInfo};
 
-/// Bytes that the process may use; `None` if the system does not say.
+/// Returns the number of bytes of memory that the process may use, or `None` if the system does not report it.
 pub(super) fn usable_bytes() -> Option<u64> {
     usable(|file| std::fs::read_to_string(file).ok())
 }
 
-/// The same, with a function that returns the text of a file.
+/// Computes the memory available to the process in bytes, using `read` to get the contents of `/proc` and cgroup files.
 fn usable(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let text = |file: &str| read(Path::new(file)).unwrap_or_default();
     let machine = memory_of_machine(&text("/proc/meminfo"));
@@ -24,14 +24,16 @@ fn usable(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     limits.chain(machine).min()
 }
 
-/// Systems that imitate Linux omit some lines of this file, but not this one.
+/// Parses the machine's total memory, in bytes, from the contents of `/proc/meminfo`. Linux emulations omit some lines
+/// of that file, but not `MemTotal`.
 fn memory_of_machine(text: &str) -> Option<u64> {
     let kib: u64 =
         text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix("kB")?.trim().parse().ok())?;
     kib.checked_mul(1024)
 }
 
-/// The files that may contain a limit: those of the process's groups and of all visible parent groups.
+/// Returns the paths of the files that may contain a memory limit, for the process's cgroups and all their visible
+/// ancestors.
 fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     let groups = ProcessCGroups::from_buf_read(groups.as_bytes()).map(|groups| groups.0).unwrap_or_default();
     let mounts: Vec<_> = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok()).collect();
@@ -47,7 +49,7 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
             _ => false,
         };
         let Some(mount) = mounts.iter().find(is_of_group) else { continue };
-        // A container may see its own group as the root of the mount, under its full name, or with `..` in its path.
+        // A container may see its own cgroup as the root of the mount, under its full name, or with `..` in its path.
         let below = Path::new(&group.pathname).strip_prefix(&mount.root).unwrap_or(Path::new(""));
         let names: &[&str] =
             if is_unified { &["memory.max", "memory.high"] } else { &["memory.limit_in_bytes", "memory.stat"] };
@@ -58,8 +60,8 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     files
 }
 
-/// The limit in a file: a plain number, or a line in the statistics of version 1, which include invisible parent
-/// groups.
+/// Parses the memory limit in a cgroup file. The limit is either a plain number or a line of cgroup v1's `memory.stat`,
+/// which also accounts for ancestors that are not visible.
 fn limit_of(text: &str) -> Option<u64> {
     let stated = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
     stated.unwrap_or(text).trim().parse().ok().filter(|bytes| *bytes > 0)
@@ -77,7 +79,7 @@ mod tests {
                             36 32 0:33 / /sys/fs/cgroup/memory rw,relatime - cgroup cgroup rw,memory\n\
                             42 32 0:39 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
 
-    /// The usable memory in MiB, if the files have these contents.
+    /// Returns the usable memory in MiB for the given contents of the `/proc` and cgroup files.
     fn usable_mib(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read = |file: &Path| match file.to_str()? {
             "/proc/meminfo" => Some(MEMORY.to_owned()),
@@ -99,7 +101,7 @@ mod tests {
         assert_eq!(limit("max\n", "268435456\n"), Some(256));
         assert_eq!(limit("536870912\n", "268435456\n"), Some(256));
         assert_eq!(limit("max\n", "max\n"), Some(8_192));
-        // Above this limit the kernel slows a group down before it kills.
+        // Above `memory.high`, the kernel throttles a cgroup before it resorts to killing processes.
         let high = [("/sys/fs/cgroup/kube/memory.high", "134217728\n")];
         assert_eq!(usable_mib(groups, MOUNTS_2, &high), Some(128));
     }

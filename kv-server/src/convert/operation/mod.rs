@@ -1,7 +1,8 @@
-//! All that the server knows of each operation on keys: how its request is decoded, how it is routed and counted, and how its
-//! answer is encoded. Requests that can never succeed are refused here with a message.
+//! The server's per-operation logic for key operations: how each request is decoded, routed and counted, and how its
+//! response is encoded. Requests that can never succeed are rejected here with an explanatory message.
 //!
-//! Invariant: each match over all operations or answers names every one, so a new one does not compile before it has its arms.
+//! Invariant: every match on operations or responses lists all variants, so a new variant does not compile until it is
+//! handled everywhere.
 
 #[cfg(test)]
 mod tests;
@@ -28,10 +29,10 @@ use kv_proto::{
 
 use super::{read::consistency_from_wire, snapshot::snapshot_request_from_wire};
 
-/// Every release has these words in its refusal of an operation of a later one.
+/// A phrase that every release includes in its error message when it rejects an operation added by a later release.
 pub(crate) const UNKNOWN_OPERATION: &str = "this version knows";
 
-/// Decodes an operation of a stream.
+/// Decodes an operation received on a batch stream.
 pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Operation, Error> {
     match operation {
         Some(op::Operation::Get(get)) => get_from_wire(get),
@@ -82,13 +83,13 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
     }
 }
 
-/// Decodes a get.
+/// Decodes and validates a get request.
 pub(crate) fn get_from_wire(get: v1::GetRequest) -> Result<Operation, Error> {
     let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
     Ok(Operation::Get { key: Key::new(get.key)?, consistency })
 }
 
-/// Decodes a put.
+/// Decodes and validates a put request.
 pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
     put_as(put, Action::Put)
 }
@@ -102,7 +103,8 @@ fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, E
     }
 }
 
-/// Decodes a time to live that must be given, unless a flag takes its place.
+/// Decodes a TTL that is required unless the request sets the flag named `flag`, in which case the TTL must be 0 and
+/// `None` is returned.
 fn ttl_unless(flag: &str, is_set: bool, millis: u64) -> Result<Option<Ttl>, Error> {
     match (is_set, millis) {
         (false, _) => Ttl::from_millis(millis).map(Some),
@@ -127,7 +129,7 @@ fn put_as(put: v1::PutRequest, action: impl FnOnce(Value) -> Action) -> Result<O
     Ok(Operation::Write { write, durability: durability_from_wire(put.durability)? })
 }
 
-/// Decodes a delete.
+/// Decodes and validates a delete request.
 pub(crate) fn delete_from_wire(delete: v1::DeleteRequest) -> Result<Operation, Error> {
     let condition = match delete.condition {
         None | Some(v1::delete_request::Condition::IfAbsent(false)) => Condition::Always,
@@ -144,7 +146,7 @@ pub(crate) fn delete_from_wire(delete: v1::DeleteRequest) -> Result<Operation, E
     Ok(Operation::Write { write, durability: durability_from_wire(delete.durability)? })
 }
 
-/// A write that is sync whatever the cluster's default is.
+/// Builds a write operation with sync durability, regardless of the cluster's default.
 fn sync_write(
     key: Key,
     action: Action,
@@ -155,12 +157,12 @@ fn sync_write(
     Ok(Operation::Write { write, durability: Some(Durability::Sync) })
 }
 
-/// Revision 0 stands for an absent key, here as everywhere.
+/// Converts an expected revision into a write condition. As everywhere else, revision 0 means that the key is absent.
 fn condition_on(revision: u64) -> Condition {
     if revision == 0 { Condition::Absent } else { Condition::RevisionIs(Revision(revision)) }
 }
 
-/// The method of an operation.
+/// Returns the API method that an operation is counted under.
 pub(crate) fn method_of(operation: &Operation) -> Method {
     match operation {
         Operation::Get { .. } => Method::Get,
@@ -193,7 +195,7 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
     }
 }
 
-/// Which nodes may run an operation, and whether it may run twice.
+/// Classifies an operation for routing: which replicas may execute it, and whether it is safe to send twice.
 pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
     match operation {
         Operation::Get { consistency, .. }
@@ -226,7 +228,8 @@ pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
     }
 }
 
-/// The position of the key of a single call. Decoding refuses a call whose key is missing.
+/// Returns the hash ring position by which a single call is routed. A call without a key gets the default position, and
+/// is rejected later by decoding.
 pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
     use op::Operation as Call;
     let key = match call {
@@ -262,7 +265,7 @@ fn position_of_partition(partition: &Option<v1::TopicPartition>) -> Result<Posit
     Ok(position(partition_from_wire(partition.clone())?.0.prefix()))
 }
 
-/// The session stamp of a write.
+/// Returns a write request's session stamp (its idempotency key), if it has one.
 pub(crate) fn stamp_of(call: &mut op::Operation) -> Option<&mut v1::SessionStamp> {
     match call {
         op::Operation::Put(put) => put.session.as_mut(),
@@ -283,14 +286,14 @@ pub(crate) fn stamp_of(call: &mut op::Operation) -> Option<&mut v1::SessionStamp
     }
 }
 
-/// Makes a write wait until it is committed, whatever durability its caller requested.
+/// Forces a write to use sync durability, so that it waits for the commit regardless of what the client requested.
 pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
     match call {
         op::Operation::Put(put) | op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), .. }) => {
             put.durability = v1::Durability::Sync.into()
         }
         op::Operation::Delete(delete) => delete.durability = v1::Durability::Sync.into(),
-        // These are always sync, or are refused.
+        // These operations are either always sync or rejected.
         op::Operation::PutWithTtl(_)
         | op::Operation::Renew(_)
         | op::Operation::Increment(_)
@@ -310,7 +313,7 @@ pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
     }
 }
 
-/// Bytes of the keys and values in an encoded answer.
+/// Returns the total size of the keys and values in an encoded response, in bytes.
 pub(crate) fn read_bytes(answer: &result::Result) -> usize {
     let value_bytes = |entry: &Option<v1::Entry>| entry.as_ref().map_or(0, |entry| entry.value.len());
     match answer {
@@ -343,14 +346,14 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
     }
 }
 
-/// A result in a stream.
+/// Encodes an operation's response or error as a batch stream result with the given id.
 pub(crate) fn answer_to_result(id: u64, result: Result<Answer, Error>) -> v1::Result {
     let result = result.and_then(answer_to_wire);
     let denied = result.as_ref().is_err_and(Error::is_denial);
     v1::Result { id, denied, result: Some(result.unwrap_or_else(|error| result::Result::Error(error_to_wire(&error)))) }
 }
 
-/// A result of a stream or of a single call.
+/// Encodes an operation's response for a batch stream or a single call.
 pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
     match answer {
         Answer::Got { .. } => answer_to_get(answer).map(result::Result::Get),
@@ -382,20 +385,20 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
     }
 }
 
-/// The result of a get.
+/// Encodes the response to a get.
 fn answer_to_get(answer: Answer) -> Result<v1::GetResponse, Error> {
     match answer {
         Answer::Got { entry, revision, age_micros } => Ok(v1::GetResponse {
             entry: entry.map(entry_to_wire),
             revision: revision.0,
-            // Rounded up, so that the entry is never older than stated.
+            // Round up, so that the entry is never older than the reported age.
             age_ms: age_micros.map(|micros| micros.div_ceil(1_000)),
         }),
         other => Err(mismatch(&other)),
     }
 }
 
-/// The result of a put or a delete.
+/// Encodes the response to a put or a delete.
 fn answer_to_write(answer: Answer) -> Result<v1::WriteResponse, Error> {
     match answer {
         Answer::Written { revision, previous, token } => Ok(v1::WriteResponse {

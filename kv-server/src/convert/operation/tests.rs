@@ -1,4 +1,4 @@
-//! Tests of single requests and answers.
+//! Tests for decoding individual requests and encoding their responses.
 
 use kv_core::types::{Entry, LogIndex, ShardId, Term, Token};
 

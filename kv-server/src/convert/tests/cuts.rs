@@ -1,4 +1,4 @@
-//! Random messages of cuts, for the test of messages between nodes.
+//! Generates random messages of the cut protocol (used by snapshots and backups) for the peer message tests.
 
 use fastrand::Rng;
 use kv_core::{

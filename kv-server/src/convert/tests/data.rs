@@ -1,4 +1,4 @@
-//! Scans, watches, transactions and times to live on the wire, and their fuzz target.
+//! Wire format tests and a fuzz target for scans, watches, transactions and TTLs.
 
 use bytes::Bytes;
 use kv_core::{
@@ -89,7 +89,7 @@ fn transaction() -> v1::TransactRequest {
     }
 }
 
-/// A valid operation of each kind beyond gets, puts, deletes and sessions.
+/// Returns valid sample operations for scan pages, TTLs, increments, transactions and change polling.
 pub(super) fn operations() -> [op::Operation; 7] {
     let put = Some(v1::PutRequest { key: "k".into(), ..Default::default() });
     [
@@ -206,8 +206,8 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
     }
 }
 
-/// The request of a scan, a watch or a transaction, or the page, the changes or the snapshot of another node.
-/// The first byte says which.
+/// Fuzzes the decoding of scan, watch and transaction requests, and of page, changes and snapshot responses from
+/// another node. The first input byte selects the message type.
 #[test]
 fn a_range_or_its_answer() {
     let range = Some(v1::KeyRange { prefix: "a/".into(), from: "a/1".into(), to: "a/7".into() });
@@ -249,7 +249,7 @@ fn a_range_or_its_answer() {
 
         match read {
             Ok(Ok(what)) => what.to_owned(),
-            // Numbers and quoted keys differ.
+            // Cut the message off at the first number or quoted key, since those vary between inputs.
             Ok(Err(error)) => {
                 error.message().chars().take_while(|letter| !letter.is_ascii_digit() && *letter != '"').collect()
             }

@@ -1,4 +1,4 @@
-//! Fuzz targets for messages from peers and clients.
+//! Fuzz targets for decoding messages from peers and clients.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
@@ -37,15 +37,19 @@ use crate::{
 };
 
 const SPARE_BYTES: u64 = 64 * 1024;
-/// A message takes at least 2 bytes of a frame and about 220 in memory, and three times that while its list grows. The
-/// generated code allocates them, so the lists are counted first: one frame creates at most 16,385 messages and 262,144
-/// entries, whatever it contains.
+/// Maximum bytes of memory that decoding a peer frame may use per input byte.
+///
+/// A message takes at least 2 bytes in a frame and about 220 in memory, or three times that while its list is growing.
+/// The generated code does the allocation, so list items are counted before decoding: whatever a frame contains, it
+/// creates at most 16,385 messages and 262,144 entries.
 const PEER_MEMORY_FACTOR: u64 = 340;
-/// An operation takes at least 2 bytes of a frame and about 300 in memory, and three times that while its list grows.
-/// They are counted first as well: a frame creates at most 16,384 of them, which take about 16 MiB.
+/// Maximum bytes of memory that decoding a client request may use per input byte.
+///
+/// An operation takes at least 2 bytes in a frame and about 300 in memory, or three times that while its list is
+/// growing. Operations are counted before decoding, so a frame creates at most 16,384 of them, which take about 16 MiB.
 pub(super) const REQUEST_MEMORY_FACTOR: u64 = 480;
 
-/// Runs a decoder, which may hold at most `times` bytes for each byte of input, plus 64 KiB.
+/// Runs `decode` and asserts that its peak memory use is at most `times` bytes per input byte, plus 64 KiB.
 pub(super) fn with_memory_limit<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     let mut result = None;
     let info = allocation_counter::measure(|| result = Some(catch_unwind(AssertUnwindSafe(decode))));
@@ -65,7 +69,7 @@ fn a_peers_frame() {
     let mut seeds: Vec<Vec<u8>> = (0..3 * peers::KINDS)
         .map(|kind| envelope(vec![message_to_wire(peers::message(kind % peers::KINDS, &mut random))]))
         .collect();
-    // A cut has many steps, and each has a decoder of its own.
+    // The cut protocol has many steps, each with its own decoder, so add more seeds for it.
     let cuts = (0..40).map(|_| PeerMessage::Cut(Box::new(cuts::message(&mut random))));
     seeds.extend(cuts.map(|message| envelope(vec![message_to_wire(message)])));
     let append = v1::RaftMessage { entries: vec![v1::RaftEntry::default(); 4_000], ..Default::default() };
@@ -120,13 +124,14 @@ fn a_peers_frame() {
     });
 }
 
-/// A caller is accepted only as the member that it is, of this cluster and with its own disk. Anybody else gets a
-/// reason, which is counted.
+/// Checks a peer handshake and returns a label for the outcome. Asserts that a peer is accepted as a member only with
+/// the right cluster, node id and incarnation, and that every rejection has a reason that can be counted.
 fn handshake_outcome(hello: &v1::PeerHello) -> String {
     let (own, record) = &*BOOTSTRAPPED;
     match check_handshake(LocalNodeState::Bootstrapped { own: *own, record }, hello) {
         Ok(Admission::Member) => {
-            // The other fields describe the caller's start and build. They are judged once it is known to be a member.
+            // The other fields describe the peer's current run and build. They are only checked once it is known to be
+            // a member.
             let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = peer_hello();
             let same = v1::PeerHello { protocol, cluster, node, incarnation, to, ..hello.clone() };
             assert_eq!(*hello, same, "a stranger is taken for node 2");
@@ -144,7 +149,7 @@ fn handshake_outcome(hello: &v1::PeerHello) -> String {
     }
 }
 
-/// Node 1 of a cluster of two.
+/// The identity and bootstrap record of node 1 in a two-node cluster.
 static BOOTSTRAPPED: LazyLock<(Identity, BootstrapRecord)> = LazyLock::new(|| {
     let member = |node| Member {
         node: NodeId(node),
@@ -166,7 +171,7 @@ static BOOTSTRAPPED: LazyLock<(Identity, BootstrapRecord)> = LazyLock::new(|| {
     (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, cluster_incarnation }, record)
 });
 
-/// The greeting of node 2 to node 1.
+/// Returns a valid handshake message from node 2 to node 1.
 fn peer_hello() -> v1::PeerHello {
     let (own, record) = &*BOOTSTRAPPED;
     v1::PeerHello {
@@ -180,7 +185,8 @@ fn peer_hello() -> v1::PeerHello {
     }
 }
 
-/// Errors that differ only in their position are the same kind.
+/// Returns the text of a decode error up to the first colon, so that errors that differ only in their position count as
+/// the same kind.
 pub(super) fn decode_error_kind(status: &Status) -> String {
     status.message().split(':').next().unwrap_or_default().to_owned()
 }
@@ -200,7 +206,8 @@ fn a_frame_of_nothing_but_small_items_costs_no_memory() {
     }
 }
 
-/// An admin operation, or the answer to a node that joins. The first byte says which.
+/// Fuzzes the decoding of admin operations and of the response to a join request. The first input byte selects the
+/// message type.
 #[test]
 fn an_admin_operation() {
     let incarnation = Incarnation(7);
@@ -256,7 +263,7 @@ fn an_admin_operation() {
 
         match read {
             Ok(Ok(command)) => command.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),
-            // Numbers and quoted names differ.
+            // Cut the message off at the first digit, since numbers and quoted names vary between inputs.
             Ok(Err(error)) => {
                 error.message().split(|letter: char| letter.is_ascii_digit()).next().unwrap_or_default().to_owned()
             }
@@ -265,7 +272,8 @@ fn an_admin_operation() {
     });
 }
 
-/// A message of a stream, or with another first byte one of a single call.
+/// Fuzzes the decoding of client requests. The first input byte selects a batch stream message or a single put, delete
+/// or get.
 #[test]
 fn a_clients_request() {
     let stamp = v1::SessionStamp { session: 1, sequence: 2, floor: 1 };
@@ -317,7 +325,7 @@ fn a_clients_request() {
                 let names = operations.iter().take(3).map(|operation| format!("{operation:?}"));
                 names.map(|name| name.split([' ', '{', '(']).next().unwrap_or_default().to_owned()).collect()
             }
-            // Quoted keys differ.
+            // Cut the message off at the first quoted key, since keys vary between inputs.
             Ok(Err(error)) => error.message().split('"').next().unwrap_or_default().to_owned(),
             Err(status) => decode_error_kind(&status),
         }

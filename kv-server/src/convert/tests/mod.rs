@@ -1,5 +1,5 @@
-//! Tests that every message is decoded to what was encoded, and that invalid bytes are refused without a panic and
-//! without much memory. [`kv_judge::fuzz`] describes how inputs are generated.
+//! Tests that every message survives an encode/decode round trip, and that invalid input is rejected without a panic or
+//! excessive memory use. [`kv_judge::fuzz`] describes how inputs are generated.
 
 mod cuts;
 mod data;

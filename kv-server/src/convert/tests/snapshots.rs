@@ -1,4 +1,4 @@
-//! The requests and answers of snapshots on the wire.
+//! Wire format tests for snapshot requests and responses.
 
 use bytes::Bytes;
 use kv_core::{
@@ -17,7 +17,7 @@ use super::{super::*, data::page_request};
 
 pub(super) const ID: SnapshotId = SnapshotId { cut: CutName { coordinator: NodeId(2), number: 7 }, number: u64::MAX };
 
-/// A request of each kind.
+/// Returns one snapshot request of each kind.
 pub(super) fn requests() -> [SnapshotRequest; 6] {
     [
         SnapshotRequest::Open(KeyRange::prefix(b"a/"), UserId::NOBODY),

@@ -1,4 +1,4 @@
-//! Random steps of transactions over shards, and random results, for the test of messages between nodes.
+//! Generates random two-phase commit steps and step results for the peer message tests.
 
 use fastrand::Rng;
 use kv_core::{

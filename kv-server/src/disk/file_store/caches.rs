@@ -1,16 +1,17 @@
-//! Lends the memory that the indexes leave unused to the caches of sections and of rows, and takes it back.
+//! Lends unused index memory to the section and row caches, and reclaims it when the indexes grow.
 
 use super::{IndexUsage, SharedIndexState};
 use crate::support::locks::lock;
 
 impl SharedIndexState {
-    /// Fits both caches to the indexes. When it returns, they have freed what is beyond their bounds.
+    /// Resizes the section and row caches to fit the memory that the indexes leave unused. Both caches are within their
+    /// new limits when this returns.
     pub(super) fn resize_caches(&self, used: IndexUsage) {
         let (section_bytes, row_bytes) = divide(self.limits.memory_bytes_max, used);
         self.sections.set_extra_bytes(section_bytes);
         self.index_metrics.rows_max.set(row_bytes as f64);
 
-        // The event loop gets the lock while the evicted rows are freed.
+        // Evict in steps and free the rows outside the lock, so that the event loop can take the lock in between.
         loop {
             let mut rows = lock(&self.rows);
             let evicted = rows.shrink(usize::try_from(row_bytes).unwrap_or(usize::MAX));
@@ -30,12 +31,14 @@ impl SharedIndexState {
     }
 }
 
-/// The bytes for decompressed sections, and those for rows.
+/// Splits unused index memory between the two caches. Returns the sizes of the section cache and the row cache, in
+/// bytes.
 fn divide(memory_bytes_max: u64, used: IndexUsage) -> (u64, u64) {
-    // The other half is for the indexes of the files that are being written, and for the cache of hashes.
+    // The other half is reserved for the indexes of files that are being written, and for the hash cache.
     let lent_bytes = memory_bytes_max.saturating_sub(used.memory_bytes) / 2;
 
-    // Sections hold many records in less memory than rows do. But if few sections fit, rows hold more of the hot keys.
+    // Sections store many records more compactly than rows do. But if only a small share of the sections fits, rows
+    // cover more of the hot keys.
     let do_few_fit = used.decompressed_bytes / 4 > lent_bytes;
     let section_bytes = if do_few_fit { lent_bytes / 2 } else { used.decompressed_bytes.min(lent_bytes / 8 * 7) };
     (section_bytes, lent_bytes - section_bytes)

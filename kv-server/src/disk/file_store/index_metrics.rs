@@ -1,4 +1,4 @@
-//! The metrics of the key index.
+//! Metrics for the key index.
 
 use prometheus::{Gauge, IntCounter};
 
@@ -18,7 +18,7 @@ pub(super) struct IndexMetrics {
 }
 
 impl IndexMetrics {
-    /// Makes each from its name and its description.
+    /// Creates the metrics by calling `counter` or `gauge` with each metric's name and description.
     pub(super) fn new(
         counter: impl Fn(&'static str, &'static str) -> IntCounter,
         gauge: impl Fn(&'static str, &'static str) -> Gauge,

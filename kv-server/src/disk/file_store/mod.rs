@@ -1,10 +1,10 @@
-//! The key index: [`FileTree`]s on the real files of the checkpoints.
+//! The key index: [`FileTree`]s backed by the checkpoint files on disk.
 //!
-//! Their indexes are in memory, and [stored](super::stored) for the next start. The system's page cache holds the records,
-//! and the node [caches] the hot ones.
+//! The per-file indexes are kept in memory and [persisted](super::stored) for the next start. Records are served from
+//! the OS page cache, and the node [caches] the hot ones itself.
 //!
-//! The files that were read last stay open, up to an eighth of those that the process may open.
-//! A replica usually has up to 30 files.
+//! The most recently read files stay open, up to an eighth of the process's open file limit. A replica usually has up
+//! to 30 files.
 
 mod caches;
 mod index_metrics;
@@ -43,63 +43,72 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Of so many files that the process may open, the index may keep one open. The ports take up to three quarters.
+/// The key index may use the process's open file limit divided by this number. Network connections use up to three
+/// quarters of the limit.
 const FILES_DIVISOR: u64 = 8;
-/// With less memory for each MiB of files, small records get poor filters or none.
+/// Index memory per MiB of checkpoint files below which the node logs a warning. With less, files of small records get
+/// poor Bloom filters or none.
 const LOW_MEMORY_BYTES_PER_MIB: u64 = 10 * 1024;
 
-/// The trees of a node. Clones share them.
+/// A node's key index, with one tree of checkpoint files per replica. Clones share the same trees.
 #[derive(Clone)]
 pub(crate) struct KeyIndex {
-    /// Never locked during a read, so that a turn does not wait for the checkpoint thread.
+    /// The file tree of each replica. The lock is never held during a disk read, so that the event loop doesn't block
+    /// on the checkpoint thread.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
     pins: Arc<Pins>,
     shared: Arc<SharedIndexState>,
     faults: Faults,
 }
 
-/// The limits of a [`KeyIndex`].
+/// The memory and file descriptor limits of a [`KeyIndex`].
 struct FileLimits {
-    /// Memory of all indexes. Each file has a least index beyond it.
+    /// Maximum total memory of all file indexes. Every file gets a minimal index even if that exceeds the limit.
     memory_bytes_max: u64,
-    /// Files that stay open.
+    /// Maximum number of checkpoint files to keep open.
     open_max: u64,
 }
 
 struct SharedIndexState {
     limits: FileLimits,
-    /// The size of all files when the store was made, less those that trees have dropped since.
+    /// Total size of the checkpoint files when the key index was opened, minus the files that were dropped from trees
+    /// since.
     file_bytes_at_start: Mutex<u64>,
-    /// Drawn at each start, so that nobody can choose keys that are false positives.
+    /// Hash seed for the Bloom filters and the row cache. It is randomized at each start, so that nobody can craft keys
+    /// that cause false positives.
     seed: u64,
     usage: Mutex<IndexUsage>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
-    /// It holds the directory by which sled finds its files, so it is dropped after `stored`.
+    /// The inventory of checkpoint files. It owns the directory handle through which sled accesses its files, so it
+    /// must be dropped after `stored`.
     files: Inventory,
-    /// By the numbers of the [`TreeFile`]s.
+    /// LRU cache of open file handles, keyed by [`TreeFile`] number.
     open: Mutex<LruCache<u64, Arc<File>>>,
-    /// No number is used twice, so the caches never take a file for an earlier one with the same path.
+    /// The number to assign to the next file. Numbers are never reused, so the caches can't confuse a file with an
+    /// earlier one at the same path.
     next_number: AtomicU64,
-    /// The number of [replaced](pins) files that a pin or a reader still holds.
+    /// Number of [replaced](pins) files, which are no longer in their replica's tree, that a pin or a reader still
+    /// references.
     replaced_files: AtomicU64,
     readers: ReaderPool,
     sections: SectionCache,
     rows: Mutex<RowCache>,
     stalls: Mutex<StallLimiter>,
-    /// Whether the system has turned out to have no reads that fail in place of waiting.
+    /// Whether non-blocking reads from the page cache turned out to be unsupported on this system.
     cached_reads_unsupported: AtomicBool,
     index_metrics: IndexMetrics,
     too_large: LogRateLimit,
 }
 
-/// The sums over all files in the trees of replicas.
+/// Memory and disk usage of one checkpoint file and its index, or the totals over all files in the replicas' trees.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct IndexUsage {
     memory_bytes: u64,
     file_bytes: u64,
     logical_bytes: u64,
-    /// Of the compressed sections alone.
+    /// Total size of the compressed sections after decompression. Sections that are stored uncompressed are not
+    /// included.
     decompressed_bytes: u64,
     filter_bytes: u64,
 }
@@ -107,18 +116,20 @@ struct IndexUsage {
 struct TreeFile {
     path: String,
     number: u64,
-    /// Present once the path may name another file, or none.
+    /// A handle that keeps the file readable after its path is deleted or reused for another file. Set before that can
+    /// happen.
     retained_handle: OnceLock<Arc<File>>,
-    /// Whether it has left its replica's tree.
+    /// Whether the file was removed from its replica's tree, for example by a compaction.
     is_replaced: AtomicBool,
-    /// The offset of the last section that the event loop has read.
+    /// Offset of the section that the event loop read most recently from this file.
     last_read: AtomicU64,
     usage: IndexUsage,
     shared: Arc<SharedIndexState>,
 }
 
 impl SharedIndexState {
-    /// Adds or subtracts the part of a file.
+    /// Adds a file's usage to the totals or subtracts it, depending on `operation`. Then updates the metrics and
+    /// resizes the caches.
     fn count(&self, part: IndexUsage, operation: fn(u64, u64) -> u64) {
         let mut used = lock(&self.usage);
         *used = IndexUsage {
@@ -139,7 +150,8 @@ impl SharedIndexState {
         self.resize_caches(sums);
     }
 
-    /// Closes the files that were read least recently, to leave a descriptor for each replaced file.
+    /// Closes the least recently read files until the open file cache leaves one descriptor for each replaced file that
+    /// is still in use.
     fn close_surplus(&self) {
         let headroom = self.limits.open_max.saturating_sub(self.replaced_files.load(Ordering::Relaxed)).max(1);
         while lock(&self.open).len() as u64 > headroom {
@@ -149,7 +161,7 @@ impl SharedIndexState {
 }
 
 impl TreeFile {
-    /// The file, if it is open.
+    /// Returns a handle to the file if it is already open.
     fn opened(&self) -> Option<Arc<File>> {
         self.retained_handle.get().cloned().or_else(|| lock(&self.shared.open).get(&self.number).cloned())
     }
@@ -159,7 +171,8 @@ impl TreeFile {
             return Ok(file);
         }
         let file = self.shared.files.open(&self.path);
-        // A merge keeps a file before it takes its name. So if it is not kept now, the path was still its own.
+        // A compaction retains a file's handle before it reuses the path. So if no handle is retained now, the path
+        // still referred to this file when it was opened.
         if let Some(kept) = self.retained_handle.get() {
             return Ok(Arc::clone(kept));
         }
@@ -170,7 +183,7 @@ impl TreeFile {
         Ok(file)
     }
 
-    /// Notes that the file has left its replica's tree.
+    /// Records that the file was removed from its replica's tree, evicts its cached rows, and stops counting its usage.
     fn mark_replaced(&self) {
         self.shared.replaced_files.fetch_add(1, Ordering::Relaxed);
         self.is_replaced.store(true, Ordering::Relaxed);
@@ -191,7 +204,7 @@ impl TreeFile {
 impl Drop for TreeFile {
     fn drop(&mut self) {
         let _closed_without_the_lock = lock(&self.shared.open).pop(&self.number);
-        // The gets of a snapshot cache rows of replaced files too.
+        // Snapshot gets may have cached more rows after the file was replaced.
         self.shared.evict_rows(self.number);
         if *self.is_replaced.get_mut() {
             self.shared.replaced_files.fetch_sub(1, Ordering::Relaxed);
@@ -202,7 +215,7 @@ impl Drop for TreeFile {
 }
 
 impl KeyIndex {
-    /// Opens the index of these checkpoints. It has no trees yet.
+    /// Opens the key index for the given checkpoint files. It starts without any trees.
     pub(crate) fn open(files: Inventory, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
         let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
         let meters = IndexMetrics::new(
@@ -240,22 +253,22 @@ impl KeyIndex {
         Self { trees: Arc::default(), pins: Arc::default(), shared: Arc::new(share), faults: Faults::default() }
     }
 
-    /// The same index with injected faults, for replicas but not for the checkpoint thread.
+    /// Enables fault injection on this handle. Used for the replicas' lookups, but not for the checkpoint thread's.
     pub(crate) fn with_faults(self, faults: Faults) -> Self {
         Self { faults, ..self }
     }
 
-    /// The memory that the indexes take.
+    /// Returns the memory currently used by the file indexes, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         lock(&self.shared.usage).memory_bytes
     }
 
-    /// The limit of that memory.
+    /// Returns the memory limit for the file indexes, in bytes.
     pub(crate) fn memory_bytes_max(&self) -> u64 {
         self.shared.limits.memory_bytes_max
     }
 
-    /// Turns to the copy that has taken the place of a file, so that the disk can free the original.
+    /// Reopens the file at `path` after it was replaced by a copy, so that the file system can free the original.
     pub(super) fn reopen(&self, path: &str) {
         let Some(tree) = self.tree_of(path) else { return };
         for file in tree.files().filter(|file| file.path == path) {
@@ -274,7 +287,8 @@ impl KeyIndex {
         own.or_else(|| self.pins.get(tree)).ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
     }
 
-    /// Replaces or removes a tree. The old one is dropped without the lock, since closing a removed file may take long.
+    /// Replaces a replica's file tree, or removes it if `files` is `None`. The old tree is dropped outside the lock,
+    /// since closing a deleted file can be slow.
     fn set(&self, tree: ReplicaId, files: Option<FileTree<TreeFile>>) {
         let staying: Vec<_> = files.iter().flat_map(FileTree::files).map(|file| file.number).collect();
         let mut trees = lock(&self.trees);
@@ -292,13 +306,17 @@ impl KeyIndex {
 }
 
 impl FileTrees for KeyIndex {
-    /// Where memory is short, the files of a start share eight ninths of the limit evenly. Later files get a part of the rest,
-    /// by which the indexes settle at eight ninths again. So there is room for the files that replace them.
+    /// Decides how much memory the index of a new file of `file_bytes` bytes may use.
+    ///
+    /// When memory is tight, the files present at startup share eight ninths of the limit evenly. Later files get a
+    /// share of the remaining memory, chosen so that total usage converges on eight ninths again. This leaves headroom
+    /// for the files that will replace them.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
         let used = *lock(&self.shared.usage);
         let limits = &self.shared.limits;
 
-        // The files of a start are attached one by one, so each is planned against the size of all of them.
+        // At startup, files are attached one at a time, so each file's share is computed from the total size of all of
+        // them.
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
         let free = limits.memory_bytes_max.saturating_sub(used.memory_bytes);
         let all = used.file_bytes + file_bytes;
@@ -349,8 +367,8 @@ impl FileTrees for KeyIndex {
             shared,
         };
 
-        // An operator may have put the file back since the start. If it can't be opened, the guard or the first read
-        // reports that.
+        // An operator may have restored the file since startup. If it can't be opened, the file guard or the first read
+        // reports the error.
         self.shared
             .files
             .adopt(path, false)
@@ -441,7 +459,8 @@ impl StateStore for KeyIndex {
         if has_any { self.pins.replaced(pins) } else { Replaced::default() }
     }
 
-    /// The other half of the descriptors serves reads, and the merges that end before the core has dropped a pin.
+    /// Returns half of the key index's file descriptors. The other half is for reads, and for compactions that finish
+    /// before the core drops a pin.
     fn replaced_files_max(&self) -> u64 {
         self.shared.limits.open_max / 2
     }

@@ -1,10 +1,10 @@
-//! The trees that snapshots have pinned, and the account of the files that only they keep.
+//! Tracks the file trees pinned by snapshots, and accounts for the files that only those pins keep alive.
 //!
-//! A file is *replaced* once it has left its replica's tree. From then on the core counts its index against the memory
-//! of memtables, so the key index no longer counts it.
+//! A file is *replaced* once it is no longer in its replica's tree. From then on, the core charges its index to the
+//! memtable memory limit, so the key index stops counting it.
 //!
-//! Invariant: pins raise the number of open files only if they keep more than the whole cache of open files could. The
-//! cache gives up a descriptor for each replaced file.
+//! Invariant: pins increase the number of open files only if they hold more files than the entire open file cache
+//! could. The cache gives up one descriptor for each replaced file.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -20,7 +20,8 @@ use kv_core::{
 use super::TreeFile;
 use crate::support::locks::lock;
 
-/// The pinned trees of a node. Only [`Self::remove`] drops one, since closing a removed file may take long.
+/// The file trees that a node has pinned for snapshots. Only [`Self::remove`] drops a tree, since closing a deleted
+/// file can be slow.
 #[derive(Default)]
 pub(super) struct Pins(Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>);
 
@@ -36,12 +37,13 @@ impl Pins {
         lock(&self.0).get(&pin).cloned()
     }
 
-    /// For the checkpoint thread.
+    /// Removes a pin and drops its tree. Meant for the checkpoint thread, since closing deleted files can be slow.
     pub(super) fn remove(&self, pin: ReplicaId) {
         let _dropped_without_the_lock = lock(&self.0).remove(&pin);
     }
 
-    /// The replaced files of these pins. It takes no reference to a tree, which could become the last.
+    /// Returns the number and size of the replaced files that the given pins hold. This avoids cloning a tree's `Arc`,
+    /// because the clone could become the last reference.
     pub(super) fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
         let trees = lock(&self.0);
         let files = pins.iter().filter_map(|pin| trees.get(pin)).flat_map(|tree| tree.files());

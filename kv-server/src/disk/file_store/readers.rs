@@ -1,7 +1,7 @@
-//! The threads that wait for the disk in place of the event loop and the checkpoint thread.
+//! A thread pool that performs blocking disk reads on behalf of the event loop and the checkpoint thread.
 //!
-//! They start when there is work for them, so a node whose files are in the page cache has none. Their queues are
-//! bounded by those who fill them: the core counts its fetches, and the checkpoint thread waits for each batch.
+//! Threads are spawned on demand, so a node whose files are all in the page cache has none. The queues are bounded by
+//! their producers: the core limits its in-flight fetches, and the checkpoint thread waits for each batch to finish.
 
 use std::{
     collections::VecDeque,
@@ -11,18 +11,20 @@ use std::{
 
 use crate::support::locks::lock;
 
-/// Most threads, and so most reads at a time.
+/// Maximum number of reader threads, and therefore of concurrent reads.
 const THREADS_MAX: usize = 64;
-/// Most threads that work for each [`Lane`]. A scan holds its thread for many reads, and some MiB.
+/// Maximum number of reader threads that serve each [`Lane`] concurrently. Scans get fewer, because a scan occupies its
+/// thread for many reads and uses several MiB.
 const LANE_THREADS_MAX: [usize; LANES] = [THREADS_MAX, THREADS_MAX, 16, CHECKPOINT_THREADS_MAX];
 pub(super) const CHECKPOINT_THREADS_MAX: usize = 32;
 const LANES: usize = 4;
 const STACK_BYTES: usize = 512 * 1024;
 
-/// The queues take turns, so that a flood in one holds up no other.
+/// Identifies one of the reader pool's job queues. The queues are served round-robin, so that a flood of jobs in one
+/// can't starve the others.
 #[derive(Clone, Copy)]
 pub(super) enum Lane {
-    /// Entries and expiry.
+    /// Reads needed to apply Raft entries and to expire keys.
     Shards,
     Gets,
     Scans,
@@ -66,12 +68,13 @@ impl State {
 }
 
 impl ReaderPool {
-    /// Queues a job, which must not panic. If the system allows not even one thread, the caller runs it.
+    /// Queues a job for a reader thread. The job must not panic. If the pool can't spawn even one thread, the job runs
+    /// on the calling thread.
     pub(super) fn run(&self, lane: Lane, job: impl FnOnce() + Send + 'static) {
         let mut state = lock(&self.0.state);
         state.queues[lane as usize].push_back(Box::new(job));
 
-        // A failure to start a thread is ignored: those that exist take the job later.
+        // Ignore a failure to spawn a thread: the existing threads will pick up the job later.
         if state.threads.len() < state.threads_wanted() {
             let pool = Arc::clone(&self.0);
             let builder = thread::Builder::new().name("reader".to_owned());
@@ -88,7 +91,8 @@ impl ReaderPool {
         }
     }
 
-    /// Drops the jobs that wait, and returns the threads. Each ends after its job.
+    /// Shuts down the pool, discards the queued jobs and returns the threads' join handles. Each thread exits after its
+    /// current job.
     pub(super) fn close(&self) -> Vec<JoinHandle<()>> {
         let mut state = lock(&self.0.state);
         state.is_closed = true;

@@ -1,4 +1,5 @@
-//! The ways to read a section: waiting, without waiting, as a fetch for the event loop, and many at a time.
+//! The different ways to read a section of a checkpoint file: blocking, non-blocking, as a background fetch for the
+//! event loop, and in batches.
 
 use std::{
     fs::File,
@@ -24,7 +25,7 @@ use super::{
 use crate::support::locks::lock;
 
 impl KeyIndex {
-    /// Has a reader thread bring the sections of a lookup into memory, and then call `ended`.
+    /// Loads the sections that a lookup needs into memory on a reader thread, and then calls `ended`.
     pub(crate) fn fetch(&self, fetch: Box<Fetch>, ended: impl FnOnce(Box<Fetch>) + Send + 'static) {
         let lane = match fetch.lookup {
             _ if !fetch.is_for_a_read() => Lane::Shards,
@@ -34,22 +35,25 @@ impl KeyIndex {
         self.shared.index_metrics.fetches.inc();
         let index = self.clone();
         self.shared.readers.run(lane, move || {
-            // A flood of fetches would otherwise push sections out of the cache before the loop has used them.
+            // Without this wait, a flood of fetches could evict sections from the cache before the event loop has used
+            // them.
             index.shared.sections.wait_for_capacity();
             let read = || index.tree(fetch.replica)?.fetch(&fetch.lookup, &TreeFile::fetch);
-            // The turn that repeats the lookup meets the same failure, and deals with it.
+            // Ignore failures. The event loop retries the lookup, hits the same failure and handles it.
             let _failed = catch_unwind(AssertUnwindSafe(read));
             ended(fetch);
         });
     }
 
-    /// The event loop has taken the fetches that have ended.
+    /// Signals the start of an event loop turn, after the loop has collected the completed fetches. Resets the per-turn
+    /// state of the section cache and the stall limiter.
     pub(crate) fn begin_turn(&self) {
         self.shared.sections.begin_turn();
         lock(&self.shared.stalls).begin_turn();
     }
 
-    /// Ends the reader threads, whose jobs would keep the index open. Nothing may be read afterwards.
+    /// Stops and joins the reader threads, whose jobs would otherwise keep the key index open. No reads are allowed
+    /// afterwards.
     pub(crate) fn close(self) {
         for thread in self.shared.readers.close() {
             let _jobs_do_not_panic = thread.join();
@@ -58,7 +62,8 @@ impl KeyIndex {
 }
 
 impl TreeFile {
-    /// Reads for the event loop. A failure counts as a miss: if it lasts, a read that waits reports it.
+    /// Tries to read a section for the event loop without blocking. An error is treated as a cache miss. If the error
+    /// persists, a later blocking read reports it.
     pub(super) fn try_read(&self, extent: &Extent) -> Result<Bytes, NotRead> {
         let record_bytes = if extent.is_one_record { extent.record_bytes } else { 0 };
         let cached = self.shared.sections.get((self.number, extent.offset));
@@ -72,13 +77,13 @@ impl TreeFile {
             return None;
         }
 
-        // If the system can't tell whether a read would wait, the loop reads all the same, and `stalls` bounds the time
-        // lost.
+        // If the system can't tell whether a read would block, read anyway. `stalls` limits how much time the event
+        // loop loses.
         let stored = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
         let records = stored.and_then(|stored| self.decompress(extent, stored).ok());
         stalls.record_read(began, began.elapsed(), extent.record_bytes);
 
-        // Consumers read their messages in order, so a section that is read twice in a row will be read again.
+        // Consumers read their messages in order, so a section that is read twice in a row is likely to be read again.
         let is_repeated = self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset;
         if extent.is_compressed() || (is_repeated && !extent.is_one_record) {
             self.shared.sections.put((self.number, extent.offset), records.clone()?);
@@ -92,10 +97,10 @@ impl TreeFile {
         sections.get(place).map_or_else(|| self.read(extent).inspect(|read| sections.put(place, read.clone())), Ok)
     }
 
-    /// The stored bytes, if the page cache has them.
+    /// Reads a section's stored bytes if they are in the page cache, and returns `None` if they are not.
     ///
     /// # Errors
-    /// If the system can't tell.
+    /// Fails if the file can't be opened, or if the system can't tell whether the read would block.
     fn read_cached(&self, extent: &Extent) -> io::Result<Option<Bytes>> {
         let lacks = &self.shared.cached_reads_unsupported;
         if lacks.load(Ordering::Relaxed) {
@@ -133,7 +138,7 @@ impl OpenFile for TreeFile {
     fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
         let mut all = vec![Bytes::new(); extents.len()];
         let mut cold = Vec::new();
-        // One handle for each file, however few the cache of open files keeps.
+        // Open each file only once, no matter how small the open file cache is.
         let mut handles = std::collections::BTreeMap::new();
         for (at, (file, extent)) in extents.iter().enumerate() {
             if let Ok(Some(bytes)) = file.read_cached(extent) {
@@ -148,7 +153,7 @@ impl OpenFile for TreeFile {
             return Ok(all);
         }
 
-        // The cold sections are read in parallel, so that the disk works on many at once.
+        // Read the uncached sections in parallel, so that the disk can serve many requests concurrently.
         let (done, results) = mpsc::channel();
         for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
             let part = part.to_vec();
@@ -159,7 +164,7 @@ impl OpenFile for TreeFile {
             });
         }
 
-        // The results end only when all senders are gone, this one included.
+        // The loop below only finishes once all senders are dropped, including this one.
         drop(done);
         for (at, read) in results.into_iter().flatten() {
             let (file, extent) = &extents[at];

@@ -1,6 +1,7 @@
-//! Keeps fetched sections until the event loop has used them. Under pressure the page cache may not keep them so long.
+//! Caches fetched sections of checkpoint files until the event loop has used them. Under memory pressure, the page
+//! cache may not keep them long enough.
 //!
-//! It also keeps decompressed sections, so that a hot one is decompressed only once.
+//! Decompressed sections are cached here too, so that a hot section is decompressed only once.
 
 use std::{
     sync::{Condvar, Mutex},
@@ -12,18 +13,20 @@ use lru::LruCache;
 
 use crate::support::locks::lock;
 
-/// Bytes that the cache may always take. They are part of the base of the memory budget.
+/// Minimum capacity of the section cache, in bytes. This is part of the memory budget's fixed base amount.
 const BASE_BYTES: usize = 8 * 1024 * 1024;
-/// The cache has room for the sections of so many turns, since a fetched section must outlast two.
+/// Number of event loop turns whose sections must fit into the cache. A fetched section has to stay cached for two
+/// turns.
 const TURNS_KEPT: usize = 3;
-/// Most bytes that are evicted under one hold of the lock, when the bound has fallen.
+/// Maximum number of bytes to evict per lock acquisition after the cache's capacity was reduced.
 const EVICTION_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes for which a section counts beside its own.
+/// Overhead charged per cached section in addition to its data, in bytes.
 const ENTRY_BYTES: usize = 128;
-/// A fetch begins after this time in any case, since the loop may have ended.
+/// Maximum time that a fetch waits for the next event loop turn. The wait is bounded because the event loop may have
+/// exited.
 const TURN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The number of a file, which no other ever has, and the offset in it.
+/// Identifies a cached section by its file's number, which is never reused, and its offset in that file.
 type SectionKey = (u64, u64);
 
 pub(super) struct SectionCache {
@@ -34,19 +37,20 @@ pub(super) struct SectionCache {
 struct State {
     sections: LruCache<SectionKey, Bytes>,
     bytes: usize,
-    /// Past these, the section that was used longest ago gives way.
+    /// Capacity of the cache in bytes. When it is exceeded, the least recently used sections are evicted.
     bytes_max: usize,
     turn_bytes: usize,
 }
 
 impl State {
-    /// Whether so much was added during this turn that no fetch begins until the next.
+    /// Returns whether the current event loop turn has used up its share of the cache, in which case new fetches wait
+    /// for the next turn.
     fn is_turn_full(&self) -> bool {
         self.turn_bytes >= self.bytes_max / TURNS_KEPT
     }
 
-    /// Takes out sections while the cache is past its bound, until they have so many bytes. The caller frees them
-    /// without the lock.
+    /// Evicts sections until the cache is within its capacity or about `bytes_max` bytes were evicted. Returns the
+    /// evicted sections, so that the caller can free them outside the lock.
     fn evict(&mut self, bytes_max: usize) -> Vec<Bytes> {
         let least_bytes = self.bytes.saturating_sub(bytes_max).max(self.bytes_max);
         let mut evicted = Vec::new();
@@ -85,16 +89,17 @@ impl SectionCache {
             state.turn_bytes += bytes;
         }
 
-        // A put evicts only about as much as it adds. `set_extra_bytes` does the rest when the bound has fallen.
+        // Evict only about as much as was added. If the capacity was reduced, `set_extra_bytes` evicts the rest.
         let _freed_without_the_lock = state.evict(bytes);
         drop(state);
     }
 
-    /// Lets the cache take so many bytes beyond its base.
+    /// Sets the cache's capacity to its base size plus `bytes`, and evicts any sections that no longer fit.
     pub(super) fn set_extra_bytes(&self, bytes: u64) {
         lock(&self.state).bytes_max = BASE_BYTES.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
 
-        // The bound can fall by gigabytes when a replica leaves. The event loop must get the lock in between.
+        // The capacity can drop by gigabytes when a replica is removed. Evict in steps, so that the event loop can take
+        // the lock in between.
         loop {
             let evicted = lock(&self.state).evict(EVICTION_BYTES_MAX);
             if evicted.is_empty() {
@@ -103,7 +108,8 @@ impl SectionCache {
         }
     }
 
-    /// Waits until a further section would push out none that the loop has yet to use.
+    /// Blocks until a section can be added without evicting one that the event loop has not used yet, or until
+    /// `TURN_TIMEOUT` elapses.
     pub(super) fn wait_for_capacity(&self) {
         drop(self.turn_started.wait_timeout_while(lock(&self.state), TURN_TIMEOUT, |state| state.is_turn_full()));
     }
@@ -113,7 +119,8 @@ impl SectionCache {
         let turn_bytes = std::mem::take(&mut state.turn_bytes);
         drop(state);
 
-        // A fetch may have begun to wait while the bound was lower than it is now.
+        // Compare with the base capacity, because a fetch may have started waiting when the capacity was lower than it
+        // is now.
         if turn_bytes >= BASE_BYTES / TURNS_KEPT {
             self.turn_started.notify_all();
         }
@@ -126,10 +133,11 @@ mod tests {
 
     use super::*;
 
-    /// The bytes for which a [`WatchedSection`] counts.
+    /// The size that the cache charges for one [`WatchedSection`]: half of an eviction step.
     const HALF_STEP_BYTES: usize = EVICTION_BYTES_MAX / 2;
 
-    /// When it is freed, this section sends the bytes that the cache has left, or `None` if the cache is locked.
+    /// A test section that reports when it is freed. It sends the number of bytes still in the cache, or `None` if the
+    /// cache is locked at that moment.
     struct WatchedSection {
         bytes: Vec<u8>,
         cache: Weak<SectionCache>,
@@ -150,7 +158,8 @@ mod tests {
         }
     }
 
-    /// A full cache that has three steps of eviction beyond its base, and the reports of its sections.
+    /// Returns a full cache that holds three eviction steps' worth of sections above its base size, and a receiver for
+    /// the reports that the sections send when freed.
     fn watched_cache() -> (Arc<SectionCache>, mpsc::Receiver<Option<usize>>) {
         let cache = Arc::new(SectionCache::new());
         let extra_bytes = 3 * EVICTION_BYTES_MAX;

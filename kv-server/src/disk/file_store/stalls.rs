@@ -1,36 +1,42 @@
-//! Bounds the time that the event loop loses to reads which were meant not to wait.
+//! Limits the time that the event loop spends blocked in reads that were supposed to be non-blocking.
 //!
-//! Some systems can't tell whether a read would wait, so the loop just reads. Even `RWF_NOWAIT` hands a miss to the
-//! device, and waits while that one's queue is full. So the loop times its reads. While too many were slow it makes
-//! none, and all go to the reader threads.
+//! Some systems can't tell whether a read would block, so the event loop simply reads. Even with `RWF_NOWAIT`, a page
+//! cache miss is submitted to the device, and blocks while the device's queue is full. The event loop therefore times
+//! its reads. After too many slow ones it temporarily stops reading, and all reads go to the reader threads.
 //!
-//! On busy cores a read is also slow if the system preempts the loop in it. Reader threads would only add to that load,
-//! so such a read does not count, unless the loop has slept too. Only Linux tells the two apart.
+//! On busy cores, a read can also be slow because the event loop thread was preempted during it. Reader threads would
+//! only add to the CPU load, so such a read is not counted unless the thread also slept. Only Linux can distinguish the
+//! two cases.
 
 use std::{
     ffi::c_long,
     time::{Duration, Instant},
 };
 
-/// Slow reads may take one part in so many of the loop's time.
+/// Limits slow reads to a fraction of the event loop's time: one divided by this number.
 const STALL_TIME_DIVISOR: u32 = 8;
-/// They may take so long in a row, and one read more.
+/// Maximum time that the event loop may spend in consecutive slow reads before it is throttled. The last read may
+/// overshoot this.
 const BURST: Duration = Duration::from_millis(20);
-/// A read counts for at most so long. The process may have been paused in it.
+/// Maximum duration charged for a single slow read. The cap is needed because the process may have been paused during
+/// the read.
 const COUNTED_MAX: Duration = Duration::from_millis(500);
-/// A read of cached bytes takes less than so many microseconds, and one more for each [`CACHED_BYTES_PER_MICRO`].
+/// Base threshold, in microseconds, above which a read is too slow to have come from the page cache. The threshold
+/// grows by one microsecond per [`CACHED_BYTES_PER_MICRO`] bytes read.
 const CACHED_MICROS: u64 = 50;
 const CACHED_BYTES_PER_MICRO: u64 = 256;
 
 #[derive(Default)]
 pub(super) struct StallLimiter {
-    /// The time by which the slow reads so far are within their share.
+    /// The instant at which the slow reads recorded so far will be back within their allowed share of the event loop's
+    /// time.
     within_budget_at: Option<Instant>,
-    /// As of this turn's first read, or its last slow one. A system call for each read would cost too much.
+    /// The thread's context switch counts as of the current turn's first read or latest slow read. Sampling them for
+    /// every read would take too many system calls.
     switches: Option<ContextSwitches>,
 }
 
-/// The context switches of a thread.
+/// A thread's counts of voluntary and involuntary context switches.
 #[derive(Clone, Copy, Default)]
 struct ContextSwitches {
     sleeps: c_long,
@@ -38,7 +44,8 @@ struct ContextSwitches {
 }
 
 impl StallLimiter {
-    /// The loop sleeps between turns, which says nothing about its reads.
+    /// Discards the sampled context switch counts at the start of an event loop turn. The loop sleeps between turns,
+    /// and that must not be attributed to its reads.
     pub(super) fn begin_turn(&mut self) {
         self.switches = None;
     }
@@ -106,7 +113,7 @@ mod tests {
             let mut reads = 0;
             for now in (0..8_000).map(|step| start + took * step) {
                 if stalls.allows_read(now) {
-                    // A real preemption of the test must not excuse a read.
+                    // Prevent a real preemption of the test thread from exempting the read.
                     stalls.switches = None;
                     stalls.record_read(now, took, 4_096);
                     reads += 1;

@@ -23,12 +23,12 @@ use crate::{
 
 const SHARD: ShardId = ShardId(1);
 
-/// A worker on real files.
+/// A checkpoint worker and a key index that operate on real files in a temporary directory.
 struct Fixture {
     directory: TempDir,
     store: KeyIndex,
     worker: Worker,
-    /// The level of the next checkpoints. It begins below that of compression.
+    /// The feature level at which checkpoints are written. It starts below the level that enables compression.
     level: Level,
 }
 
@@ -72,7 +72,8 @@ impl Fixture {
         assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
     }
 
-    /// Writes and confirms a checkpoint that gives these keys a value made of its index.
+    /// Writes and confirms a checkpoint at log index `index`, in which each of `keys` has a value that repeats the byte
+    /// `index`.
     fn write(&mut self, replica: ReplicaId, index: u8, keys: impl Iterator<Item = u32>) {
         let mut table = Memtable::default();
         keys.for_each(|number| table.set(&key(number), Some(&[index; 130])));
@@ -86,13 +87,14 @@ impl Fixture {
         self.run(CheckpointJob::Confirmed { shard: SHARD, replica, index: *index, digest: footer.digest });
     }
 
-    /// The first byte of a key's value, by a client's get.
+    /// Looks up a key the way a client's get does, and returns the first byte of its value.
     fn get(&self, tree: ReplicaId, number: u32) -> u8 {
         self.store.tree(tree).unwrap().fetch(&Lookup::Key(key(number).into()), &TreeFile::fetch).unwrap();
         self.store.try_get_caching(tree, &key(number)).unwrap().unwrap()[0]
     }
 
-    /// The same for a key that it makes hot.
+    /// Reads a key repeatedly until it is in the row cache, asserts a cache hit, and returns the first byte of its
+    /// value.
     fn get_cached(&self, tree: ReplicaId, number: u32) -> u8 {
         (0..2).for_each(|_| _ = self.get(tree, number));
         let hits = self.store.shared.index_metrics.row_hits.get();
@@ -246,7 +248,7 @@ fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_an
     bench.load(replica);
     bench.write(replica, 2, 0..3_000);
     bench.write(replica, 3, (0..3_000).step_by(30));
-    // This proves the digest, which the old records went into.
+    // Reloading verifies the digest, whose computation depended on looking up the old records.
     bench.load(replica);
     let keys: Vec<_> = (0..3_100).step_by(10).map(key).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
@@ -290,7 +292,7 @@ fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
     let expected = Some(Bytes::from(vec![2; 130]));
     assert_eq!(bench.store.get_first(replica, &keys).unwrap(), vec![expected; 20]);
 
-    // Within the first block.
+    // Corrupt the first block of the file.
     let file = File::options().write(true).open(bench.directory.path().join("checkpoints/r1/set-1/base-2")).unwrap();
     file.write_all_at(b"rot", 30).unwrap();
     assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2 has changed"));

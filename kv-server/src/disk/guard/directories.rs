@@ -1,10 +1,10 @@
-//! Keeps the directories of a running node in place, and moves foreign files out of its way.
+//! Keeps a running node's directories in place, and moves foreign files out of the node's way.
 //!
-//! Invariant: nothing here deletes or overwrites a file.
+//! Invariant: nothing in this module deletes or overwrites a file.
 //!
-//! Invariant: a symbolic link in the place of a directory that the node had at its start, such as `log`, is never moved.
-//! Its disk may only be unmounted for a while. The node changes no name through such a link unless it leads to the
-//! node's own directory.
+//! Invariant: a symbolic link that stands in for a directory that the node had at startup, such as `log`, is never
+//! moved, because its disk may just be temporarily unmounted. The node never modifies directory entries through such a
+//! link unless it points to the node's own directory.
 
 use std::{
     collections::BTreeMap,
@@ -26,27 +26,27 @@ use crate::{
     support::locks::lock,
 };
 
-/// The data directory, and those below it.
+/// Tracks a running node's data directory and its subdirectories.
 pub(super) struct Directories {
     pub(super) root: DataPath,
-    /// The path by which the next start will look for it.
+    /// The configured path of the data directory, where the node will look for it at the next start.
     configured: PathBuf,
-    /// Where it was at the start, without symbolic links.
+    /// The location of the data directory at startup, with symbolic links resolved.
     original_path: PathBuf,
-    /// The inodes of the directories that the node had at its start, by their paths below the root.
+    /// The inodes of the directories that the node had at startup, keyed by their path relative to the data directory.
     known: Mutex<BTreeMap<PathBuf, FileId>>,
 }
 
-/// The lock files that this process holds.
+/// The data directory lock files that this process holds.
 pub(super) struct Locks {
-    /// The lock file of the start. It counts again if an operator moves it back.
+    /// The id of the lock file acquired at startup. It is recognized again if an operator moves it back.
     pub(super) first: FileId,
-    /// The newest lock file that replaced it.
+    /// The most recent lock file that was created to replace the original one.
     pub(super) successor: Option<File>,
 }
 
 impl Locks {
-    /// Checks whether `path` leads to one of these lock files.
+    /// Checks whether `path` refers to one of the lock files that this process holds.
     pub(super) fn probe(&self, path: &DataPath) -> io::Result<Probe> {
         match (if_present(path.stat())?, &self.successor) {
             (None, _) => Ok(Probe::Absent),
@@ -58,21 +58,21 @@ impl Locks {
 }
 
 impl Directories {
-    /// For a data directory that this process has locked.
+    /// Starts tracking a data directory that this process has locked.
     pub(super) fn new(root: DataPath) -> Self {
         let configured = std::path::absolute(root.display_path()).unwrap_or_else(|_| root.display_path());
         let original_path = fs::canonicalize(root.alias()).unwrap_or_else(|_| configured.clone());
         Self { root, configured, original_path, known: Mutex::default() }
     }
 
-    /// Records a directory that the node has at its start.
+    /// Records the inode of a directory that belongs to the node, so that symbolic links to it can be validated later.
     pub(super) fn adopt(&self, directory: &DataPath) -> io::Result<()> {
         let id = directory.stat()?.id;
         lock(&self.known).insert(directory.relative().to_owned(), id);
         Ok(())
     }
 
-    /// Returns the current location of the data directory, if the configured path no longer leads there.
+    /// Returns the current location of the data directory if it was moved away from its configured path.
     pub(super) fn moved_to(&self) -> io::Result<Option<String>> {
         let held = self.root.stat()?;
         let configured = if_present(DataPath::from(&self.configured).stat())?;
@@ -85,26 +85,27 @@ impl Directories {
         Ok(Some(place.map_or_else(|| "another place".to_owned(), shown_path)))
     }
 
-    /// Locks the data directory again after the file `lock` was lost. Recreates the directory if it was deleted.
+    /// Locks the data directory again after its `lock` file was lost. Recreates the directory if it was deleted.
     pub(super) fn relock(&self) -> Result<File, DirectoryError> {
         let path = self.root.join(LOCK_PATH);
         let found = if_present(path.lstat()).map_err(|error| path.error("look at", &error))?;
         if found.is_some_and(|found| !found.kind.is_file()) {
             self.clear(&path).map_err(|error| path.error("set aside", &error))?;
         }
-        // Only in a deleted directory does the creation of a file find none.
+        // Creating the file can only fail with "not found" if the directory itself was deleted.
         if let Ok(None) = if_present(path.create_new()) {
             self.recreate_root()?;
         }
         directory::lock(&self.root)
     }
 
-    /// Takes a new, empty directory where the deleted one was at the start.
+    /// Recreates the deleted data directory at its original location, and switches the node over to the new, empty
+    /// directory.
     fn recreate_root(&self) -> Result<(), DirectoryError> {
         let home = shown_path(&self.original_path);
         let failed = |error| self.root.error("make", &error);
 
-        // Another disk shows through where a volume was unmounted.
+        // If the volume was unmounted, the path now leads to the file system underneath the mount point.
         let mut ancestors = self.original_path.ancestors().map(|ancestor| if_present(DataPath::from(ancestor).lstat()));
         let existing = ancestors.find_map(Result::transpose).transpose().map_err(failed)?;
         let device = self.root.stat().map_err(failed)?.id.device;
@@ -113,7 +114,7 @@ impl Directories {
             return Err(DirectoryError::Foreign(reason));
         }
 
-        // The further members of a host may have been quicker.
+        // The host's additional members may already have recreated their subdirectories.
         directory::create_synced(&self.original_path)?;
         let successor = DataPath::hold(&self.original_path).map_err(failed)?;
         let names = successor.list().map_err(failed)?;
@@ -132,14 +133,16 @@ impl Directories {
         Ok(())
     }
 
-    /// Makes sure that a directory below the root exists, and that no link on the way leads to a foreign directory.
+    /// Ensures that a subdirectory of the data directory exists, and that no symbolic link along its path points to a
+    /// foreign directory.
     pub(super) fn ensure_exists(&self, directory: &DataPath) -> io::Result<()> {
         let mut path = self.root.clone();
         for name in directory.relative() {
             path = path.join(name);
             let known = lock(&self.known).get(path.relative()).copied();
             match (if_present(path.lstat())?, known) {
-                // This directory may have replaced the one of the start. If it is moved and linked later, the link must work.
+                // This directory may have replaced the one from startup. Record it, so that a link to it is accepted if
+                // it is moved later.
                 (Some(found), _) if found.kind.is_dir() => {
                     if known.is_some_and(|id| id != found.id) {
                         self.adopt(&path)?;
@@ -160,7 +163,7 @@ impl Directories {
         Ok(())
     }
 
-    /// Sets aside whatever has this name.
+    /// Moves any file or directory at `path` to the `set-aside` directory.
     pub(super) fn clear(&self, path: &DataPath) -> io::Result<()> {
         if if_present(path.lstat())?.is_none() {
             return Ok(());
@@ -175,7 +178,8 @@ impl Directories {
     }
 }
 
-/// Returns the error for a link that dangles or leads to a foreign directory. Callers wait and retry after it.
+/// Returns the error for a symbolic link that dangles or points to a foreign directory. Callers wait and retry after
+/// this error.
 fn broken_link(path: &DataPath) -> io::Error {
     let reason = format!(
         "the link {} no longer leads to this node's directory; mount its disk again or point the link back. If that \

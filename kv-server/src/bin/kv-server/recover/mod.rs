@@ -1,7 +1,8 @@
-//! `kv-server recover` gets a cluster back that has lost a majority of its nodes for good.
+//! `kv-server recover` recovers a cluster that has permanently lost a majority of its nodes.
 //!
-//! It reads the data directories that are left, and says what is kept and what can be lost. It changes them only with
-//! `--apply`, and after the lost nodes were named: in an answer on the terminal, or by a flag.
+//! The command reads the surviving data directories and reports which data is kept and which may be lost. It modifies
+//! the directories only with `--apply`, and only after the operator has named the lost nodes, either at a terminal
+//! prompt or with a flag.
 
 mod report;
 
@@ -22,7 +23,7 @@ use kv_server::{
 
 use crate::{cli::Recover, output::print_line};
 
-/// Says what can be lost, and recovers the cluster if that is asked for.
+/// Reports which data a recovery may lose, and performs the recovery if `--apply` was given.
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     let cluster = read(&arguments.directories)?;
     let needed = RequiredConfirmations::of(&cluster);
@@ -43,7 +44,7 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
         print_line(format_args!("{text}\n\nNothing was changed. To go on like this:\n    {command}"));
         return Ok(ExitCode::SUCCESS);
     }
-    // On a terminal the question comes after this text, so both go to the same stream.
+    // The confirmation prompt follows this text, so print both to stderr.
     eprintln!("{text}\n");
     needed.confirm(&cluster, arguments, &command)?;
     let done = report::describe_next_steps(&cluster);
@@ -71,7 +72,7 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
     cluster
 }
 
-/// The facts that a person must confirm before anything is changed.
+/// The losses that the operator must confirm before a recovery modifies any data directory.
 #[derive(Debug, PartialEq, Eq)]
 struct RequiredConfirmations {
     lost: BTreeSet<u64>,
@@ -93,7 +94,7 @@ impl RequiredConfirmations {
         self.lost.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// The command that only reports.
+    /// Returns the `kv-server recover` command line for a dry run, which only prints the report.
     fn dry_run(&self, directories: &[PathBuf]) -> String {
         let mut command = "kv-server recover".to_owned();
         for directory in directories {
@@ -105,7 +106,7 @@ impl RequiredConfirmations {
         command
     }
 
-    /// The command that goes on without a question.
+    /// Returns the `kv-server recover` command line that applies the recovery without prompting.
     fn command(&self, directories: &[PathBuf]) -> String {
         let mut command = self.dry_run(directories) + " --apply";
         if !self.lost.is_empty() {
@@ -117,14 +118,15 @@ impl RequiredConfirmations {
         command
     }
 
-    /// Checks the flags. On a terminal it asks for what they don't say.
+    /// Checks that the command-line flags confirm the lost nodes and the number of empty shards. On a terminal, prompts
+    /// for any confirmation that the flags omit.
     fn confirm(&self, cluster: &LeftCluster, given: &Recover, command: &str) -> Result<(), Failure> {
         let is_asked = io::stdin().is_terminal() && io::stderr().is_terminal();
         let usage = |what: String| {
             Err(Failure::new(Trouble::Configuration, format!("{what}. Nothing was changed. To go on:\n    {command}")))
         };
 
-        // The same command must work again after a failure, although that run may have removed the lost nodes.
+        // Rerunning the same command after a failure must work, even if the failed run already removed the lost nodes.
         let mut lost: BTreeSet<u64> = given.lost_nodes.iter().copied().collect();
         let members = &cluster.recovery().map.members;
         lost.retain(|id| self.lost.contains(id) || members.standing(NodeId(*id)) != Standing::Removed);

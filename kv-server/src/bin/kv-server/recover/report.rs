@@ -1,4 +1,4 @@
-//! Tells what becomes of a cluster that is recovered.
+//! Formats the reports that `kv-server recover` prints for the operator.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -10,7 +10,7 @@ use kv_core::{
 };
 use kv_server::recovery::{LeftCluster, LeftNode};
 
-/// Tells what is left, what can be lost, and what can come back.
+/// Describes the recovery plan: which data survives, which writes may be lost, and which may reappear.
 pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     let lost_logs = cluster.lost_logs();
     let mut lines: Vec<String> = cluster
@@ -76,7 +76,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     lines.join("\n")
 }
 
-/// Names all that the recovery skips in a node's directory, and tells where it is kept.
+/// Returns report lines that list the files the recovery skips in a node's data directory and say where those files are
+/// kept.
 fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(damage) = cluster.log_damage(node) {
@@ -98,7 +99,8 @@ fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String
     lines
 }
 
-/// Tells how far back the shards go that have only checkpoints.
+/// Returns a report line with the time range of the checkpoints from which shards without a WAL will be recovered, or
+/// `None` if no such time is known.
 fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<String> {
     let times: Vec<_> = (cluster.recovery().shards.iter())
         .filter(|shard| matches!(shard.left, Left::UpTo { .. }) && lost_logs.contains(&shard.place.node))
@@ -109,7 +111,7 @@ fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<Strin
     Some(format!("By the times of their files, the checkpoints that go on were made from {oldest} to {newest}."))
 }
 
-/// One sentence or two for each thing that an operator must know.
+/// Returns one report line for each consequence of the recovery that the operator must know about.
 fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &recovery.copies {
@@ -189,7 +191,7 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
     lines
 }
 
-/// Tells what has become of a shard.
+/// How much of a shard's data survives a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ShardOutcome {
     Whole,
@@ -198,7 +200,7 @@ enum ShardOutcome {
     Gone,
 }
 
-/// How to start the cluster after the recovery.
+/// Returns instructions for starting the cluster after the recovery.
 pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
     let left: Vec<_> = cluster.nodes().collect();
     let members: Vec<NodeId> = left.iter().map(|left| left.node).collect();
@@ -234,7 +236,7 @@ pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
     )
 }
 
-/// Names shards: "Shards 1-4 and 7".
+/// Formats a list of shards for a report, for example "Shards 1-4 and 7".
 fn shard_names(shards: &[ShardId]) -> String {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for shard in shards.iter().filter(|shard| **shard != META_SHARD) {
@@ -259,7 +261,7 @@ fn shard_names(shards: &[ShardId]) -> String {
     }
 }
 
-/// Names nodes: "nodes 1 and 3".
+/// Formats a list of nodes for a report, for example "nodes 1 and 3".
 pub(super) fn nodes(nodes: &[NodeId]) -> String {
     let ids: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
     match ids.len() {
@@ -269,7 +271,7 @@ pub(super) fn nodes(nodes: &[NodeId]) -> String {
     }
 }
 
-/// "1 shard", "2 shards", "2 entries".
+/// Formats a count with a singular or plural noun, for example "1 shard", "2 shards" or "2 entries".
 pub(super) fn count(count: usize, what: &str) -> String {
     match (count, what.strip_suffix('y')) {
         (1, _) => format!("1 {what}"),
@@ -286,11 +288,11 @@ fn join_with_and(parts: &[String]) -> String {
     }
 }
 
-/// A path as a shell takes it.
+/// Quotes a path, if necessary, so that it can be pasted into a shell.
 pub(super) fn shell_quote(path: &Path) -> String {
     let text = shown_path(path);
     if path.as_os_str() != text.as_str() {
-        // In these quotes a shell turns the escapes back into bytes.
+        // Inside `$'...'`, the shell converts the escape sequences back into bytes.
         return format!("$'{text}'");
     }
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:,@%".contains(&byte);

@@ -1,8 +1,8 @@
-//! Tests of the rows in which the heartbeats of many groups travel together.
+//! Tests for coalescing the heartbeats of many Raft groups into one message.
 
 use super::*;
 
-/// A heartbeat or its answer, without any optional fields.
+/// Generates a random heartbeat, or a heartbeat response if `answers` is set, with no optional fields.
 pub(in crate::convert::tests) fn heartbeat(answers: bool, random: &mut Rng) -> PeerMessage {
     let heartbeat = Heartbeat {
         is_response: answers,
@@ -14,7 +14,7 @@ pub(in crate::convert::tests) fn heartbeat(answers: bool, random: &mut Rng) -> P
     PeerMessage::Raft { shard: ShardId(number_of(random)), message: heartbeat.into() }
 }
 
-/// Heartbeats combined into one message, as in a queue.
+/// Coalesces heartbeats into one wire message, as a peer's send queue does.
 pub(in crate::convert::tests) fn combined(messages: &[PeerMessage]) -> v1::PeerMessage {
     let mut rows = messages.iter().map(|message| HeartbeatRow::of(message).expect("a plain heartbeat is a row"));
     let mut gathered = rows.next().expect("there is one").begin();

@@ -1,4 +1,4 @@
-//! Tests that every message between nodes is decoded to what was encoded.
+//! Tests that every peer message survives an encode/decode round trip.
 
 mod heartbeats;
 
@@ -36,11 +36,11 @@ use super::{
     cuts, steps,
 };
 
-/// Number of kinds of [`PeerMessage`].
+/// Number of [`PeerMessage`] variants.
 pub(super) const KINDS: usize = 28;
 
-/// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
-/// added to [`message`] too.
+/// Returns the index of the message's variant, in the range from 0 up to but excluding [`KINDS`]. A new variant causes
+/// a compile error here, as a reminder to add it to [`message`] too.
 fn number(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Raft { .. } => 0,
@@ -74,7 +74,8 @@ fn number(message: &PeerMessage) -> usize {
     }
 }
 
-/// The same for raft's messages. A new kind must be added to the list below, too.
+/// Returns the index of a Raft message kind. A new kind causes a compile error here, and must also be added to
+/// `RAFT_KINDS`.
 fn raft_number(kind: RaftMessageKind) -> usize {
     match kind {
         RaftMessageKind::Append => 0,
@@ -103,7 +104,7 @@ const RAFT_KINDS: [RaftMessageKind; 10] = [
     RaftMessageKind::TimeoutNow,
 ];
 
-/// Decodes a message of an envelope.
+/// Decodes one peer message by wrapping it in a batch.
 pub(super) fn read(message: v1::PeerMessage) -> Result<FromPeer, Error> {
     let mut read = Vec::new();
     batch_from_wire(v1::PeerBatch { messages: vec![message], start: 0 }, |message| read.push(message));
@@ -115,7 +116,7 @@ fn round(random: &mut Rng) -> LeadershipRound {
     LeadershipRound { run: random.u64(..), number: number_of(random) }
 }
 
-/// A message of this kind with random fields.
+/// Generates a peer message with random fields. `kind` is the index of the variant.
 pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
     let shard = ShardId(number_of(random));
     match kind {
@@ -312,7 +313,7 @@ fn split(random: &mut Rng) -> Split {
     Split { child, cut: Position(random.u64(..)), epoch, replicas: vec![place], ready: vec![place.node] }
 }
 
-/// A map, every other time of a cluster whose members have changed.
+/// Generates a random shard map. Half of the time, the map includes membership changes.
 fn map(random: &mut Rng) -> ShardMap {
     let mut map = record(random).layout();
     map.version = MapVersion(number_of(random));

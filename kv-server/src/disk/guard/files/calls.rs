@@ -1,10 +1,13 @@
-//! The core's calls on guarded files. They act on the node's own files, whatever has happened to their names.
+//! Implements the core's file operations on guarded files. The operations act on the node's own files, even if another
+//! program has renamed, deleted or replaced them.
 //!
-//! A call that another program has disturbed fails as on a full disk. The core then drops the unfinished file, and
-//! begins it again later. Any other error would end the node, and close the files that a repair needs.
+//! If another program interferes with an operation, it fails as if the disk were full. The core then discards the
+//! unfinished file and retries later. Any other error would stop the node and close the file handles that are needed to
+//! restore the files.
 //!
-//! Invariant: the sync of a directory after a rename succeeds only if that file has its name, or is reported as destroyed.
-//! Any other sync demands that of all needed files there. The core gives up merged files and log after these calls.
+//! Invariant: after a rename, syncing the directory succeeds only if the renamed file is at its new path or has been
+//! reported as destroyed. Any other directory sync requires the same of all needed files in that directory. The core
+//! relies on this when it then deletes compacted files and truncates the log.
 
 use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
@@ -28,7 +31,7 @@ use crate::{
 };
 
 impl GuardedFiles {
-    /// Makes a call that changes nothing.
+    /// Runs a read-only file operation. Returns `None` if the file does not exist.
     fn run_read<T>(
         &self,
         what: &str,
@@ -40,7 +43,7 @@ impl GuardedFiles {
         loop {
             let found = if_present(call(&files)).map_err(|error| place.error(what, &error))?;
 
-            // A closed file behind a broken link is not missing, so the call waits for the link's disk.
+            // A closed file behind a broken symbolic link is not lost, so wait for the link's disk to come back.
             let is_missing = found.is_none() && files.inventory.get(path).is_some();
             if !is_missing || files.guard.make_directory(&place.parent()).is_ok() || !files.guard.wait_before_retry() {
                 return Ok(found);
@@ -58,7 +61,7 @@ impl GuardedFiles {
         let mut files = lock(&self.0);
         let place = join_within_root(&files.inventory.root, path)?;
         call(&mut files).map_err(|error| {
-            // A directory of another user may have taken the place of the node's.
+            // The node's directory may have been replaced by one that another user owns.
             if error.kind() == io::ErrorKind::PermissionDenied {
                 files.repair();
             }
@@ -89,7 +92,7 @@ impl FileDisk for GuardedFiles {
     }
 
     fn sync(&mut self, path: &str) -> Result<(), DiskError> {
-        // The core fetches a received file again if it is not found.
+        // If a received file is reported as not found, the core fetches it again.
         if !is_unfinished(path) && self.size(path)?.is_none() {
             return Err(self.not_found("sync", path));
         }
@@ -138,7 +141,7 @@ impl FileDisk for GuardedFiles {
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
         join_within_root(&self.inventory().root, to)?;
 
-        // The core fetches a received file again if it is not found.
+        // If a received file is reported as not found, the core fetches it again.
         let exists = |files: &Files| Ok(files.inventory.probe(from)? == Probe::Own || files.at(from).is_directory()?);
         if !is_unfinished(from) && self.run_read("rename", from, exists)? != Some(true) {
             return Err(self.not_found("rename", from));
@@ -155,7 +158,8 @@ impl FileDisk for GuardedFiles {
                 return Ok(false);
             }
 
-            // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
+            // File systems reject hard links with many different errors. If the disk is full or failing, the fallback
+            // copy fails too.
             let is_linked = files.guard.free_name(&target).and_then(|()| source.hard_link(&target)).is_ok();
             if is_linked {
                 files.inventory.insert(to, own);
@@ -166,7 +170,8 @@ impl FileDisk for GuardedFiles {
 
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
         match self.run_write("remove", path, |files| files.remove(path)) {
-            // The core takes no such answer here. What is left is set aside when the node needs its name.
+            // The core doesn't accept a "disk full" error from a removal. Any leftover file is set aside when the node
+            // needs its name.
             Err(error) if error.kind == DiskErrorKind::Full => Ok(()),
             removed => removed,
         }
@@ -178,7 +183,8 @@ impl Files {
         self.inventory.get(path)?.content
     }
 
-    /// A handle for reads in sequence. The shared one is only a fallback, since the key index turns its read-ahead off.
+    /// Returns a file handle for sequential reads. The handle shared with the key index is only a fallback, because the
+    /// key index disables read-ahead on it.
     fn reader(&self, path: &str) -> io::Result<Arc<File>> {
         let opened = self.at(path).open(OFlags::RDONLY).map(Arc::new);
         let Some(own) = self.inventory.get(path) else { return opened };
@@ -207,7 +213,7 @@ impl Files {
             self.open_to_write(path)?;
         }
         let mut own = self.inventory.get(path).ok_or_else(disturbed)?;
-        // A write behind the end of a truncated file would hide that.
+        // Writing past the end of a truncated file would hide the truncation.
         let file = own.intact_handle()?.ok_or_else(disturbed)?;
 
         if let Some(written_bytes) = &self.written_bytes {
@@ -215,9 +221,9 @@ impl Files {
         }
         let written = write_at(&file, offset, bytes);
 
-        // The length is computed, since another program may have changed the file's by now.
+        // Compute the expected length, since another program may have changed the actual length by now.
         let length = own.stat.bytes.max(offset + bytes.len() as u64);
-        // The write is recorded even if `fstat` fails, or the next check would blame another program for it.
+        // Record the write even if `fstat` fails, or the next check would attribute it to another program.
         let refreshed = Stat::of(&file).map(|stat| own.stat = stat);
         if written.is_ok() {
             own.stat.bytes = length;
@@ -248,7 +254,8 @@ impl Files {
             }
         };
 
-        // A new checkpoint only grows. An append right after a truncation leaves no hole, so the length still tells.
+        // A new checkpoint file only grows. In append mode, a write right after a truncation leaves no hole, so the
+        // length still reveals the truncation.
         if self.area == Area::Checkpoints && is_unfinished(path) {
             fcntl_setfl(&file, OFlags::APPEND)?;
         }
@@ -264,7 +271,7 @@ impl Files {
         let written = self.unsynced.remove(path);
         let file = written.clone().map_or_else(|| self.reader(path), Ok)?;
         file.sync_all()?;
-        // The cached pages go, so that a later check of the file reads what the disk has.
+        // Evict the cached pages, so that a later verification of the file reads from the disk.
         drop_page_cache(&file, 0, None);
 
         if let (Some(own), Some(file)) = (self.inventory.get(path), written) {
@@ -276,7 +283,7 @@ impl Files {
     fn sync_directory(&mut self, directory: &str) -> io::Result<()> {
         if_present(self.at(directory).sync())?;
 
-        // The directories above the sets have no files.
+        // The directories above the checkpoint set directories contain no files.
         if self.area == Area::Checkpoints && !directory.contains('/') {
             return Ok(());
         }
@@ -292,7 +299,7 @@ impl Files {
                 Ok(())
             };
         };
-        // A merge can't be abandoned after its rename, so the checkpoint thread waits for this one file.
+        // A compaction can't be abandoned after its rename, so the checkpoint thread waits until this file is restored.
         while self.is_any_missing(&[&renamed])? {
             if !self.guard.wait_before_retry() {
                 return Err(disturbed());
@@ -328,7 +335,7 @@ impl Files {
         Ok(())
     }
 
-    /// Lists a file under its new name.
+    /// Moves a renamed file's inventory entry and open handle from path `old` to path `new`.
     fn relist(&mut self, old: &str, new: &str) {
         let Some(own) = self.inventory.get(old) else { return };
         let handle = own.handle.upgrade();
@@ -349,14 +356,14 @@ impl Files {
         removed
     }
 
-    /// Removes the node's files at or below a path, and sets all others aside.
+    /// Deletes the node's own files at or under `path`, and sets aside any foreign files there.
     fn remove_present(&mut self, path: &str) -> io::Result<()> {
         let place = self.at(path);
         let Some(found) = if_present(place.lstat())? else { return Ok(()) };
         self.guard.make_directory(&place.parent())?;
 
         if self.inventory.probe(path)? == Probe::Own {
-            // While the file is open, the removal of its name frees no block.
+            // Unlinking a file frees no blocks while the file is open.
             let file = self.inventory.open(path);
             place.remove_file()?;
             self.forget(path);
@@ -376,7 +383,8 @@ impl Files {
     }
 }
 
-/// Goes on behind a partial write once a full disk has room, because an append must not be repeated.
+/// Writes all of `bytes` at `offset`. If the disk fills up and space is then freed, resumes after the partial write,
+/// because repeating an append would duplicate data.
 fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     let mut done = 0;
     removal::with_freed_space(|| {
@@ -392,7 +400,7 @@ fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     })
 }
 
-/// The content of a small file after a write.
+/// Returns the contents of a small file after writing `bytes` at `offset`.
 fn patched(content: &[u8], offset: usize, bytes: &[u8]) -> Bytes {
     let end = offset + bytes.len();
     let mut content = content.to_vec();
