@@ -1,24 +1,25 @@
-//! A replica of one shard: its [`consensus`], its state [`machine`], and the [`requests`] that wait.
+//! A replica of one shard, which consists of the [`consensus`] module, the state [`machine`], and the pending
+//! [`requests`].
 //!
-//! Each of the three owns its part alone, and [`Replica`] says in which order they work. So a put goes through a turn
-//! ([`Replica::advance`]):
+//! Each of the three components owns its own state, and [`Replica`] determines the order in which they run. For
+//! example, a put goes through these steps in the event loop ([`Replica::advance`]):
 //!
-//! 1. *admit*: the request is checked and its command queued ([`Requests::admit`]);
-//! 2. *propose*: all commands that were queued become entries of the log, and one round is begun for all reads
-//!    ([`Requests::propose`]);
-//! 3. *sync*: raft's Readies are taken until there is none. A leader's messages leave at once, the rest waits for the
-//!    block that holds the Ready's records ([`Consensus::take_ready`], [`Consensus::release`]);
-//! 4. *apply*: committed entries change the state ([`Machine::apply_next`]);
-//! 5. *answer*: the request gets the outcome of its command ([`Requests::answer_applied`]).
+//! 1. *admit*: the request is validated and its command is queued ([`Requests::admit`]).
+//! 2. *propose*: all queued commands are proposed as Raft entries, and a single ReadIndex round is started for all
+//!    reads ([`Requests::propose`]).
+//! 3. *sync*: raft's `Ready`s are drained. A leader's messages are sent immediately, and everything else waits until
+//!    the WAL block with the `Ready`'s records is synced ([`Consensus::take_ready`], [`Consensus::release`]).
+//! 4. *apply*: committed entries are applied to the state ([`Machine::apply_next`]).
+//! 5. *answer*: the command's outcome is returned to the client ([`Requests::answer_applied`]).
 //!
-//! A [`Fault`] of the state concerns all three: [`Replica::handle_fault`] is the one place that deals with it.
+//! A [`Fault`] in the state affects all three components, and is handled only in [`Replica::handle_fault`].
 //!
-//! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
-//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, [`cut`] is its part in a cut, and
-//! [`backup_cut`] in a backup.
+//! This file implements the replica's work in an event loop turn. [`events`] handles its other inputs, [`status`] has
+//! its accessors, and [`quiescence`] suspends it while it is idle. [`expiry`] decides when a leader expires keys.
+//! [`cut`] implements the replica's part in a consistent cut across shards, and [`backup_cut`] its part in a backup.
 //!
-//! A replica that has lost its state takes a confirmed checkpoint. If too few replicas have a state to confirm one, the
-//! replica waits five seconds, and then takes the checkpoint on which all of them agree.
+//! A replica that has lost its state fetches a confirmed checkpoint. If too few replicas still have a state to confirm
+//! one, the replica waits five seconds, and then accepts the checkpoint that all of those replicas agree on.
 
 mod backup_cut;
 pub(crate) mod consensus;
@@ -58,10 +59,11 @@ use crate::{
     },
 };
 
-/// Passes over a replica in one turn. Work that is left after them waits for the next turn.
+/// Maximum number of processing passes over a replica in one event loop turn. Any remaining work is deferred to the
+/// next turn.
 const PASSES_MAX: usize = 8;
 
-/// A replica of one shard.
+/// A replica of one shard: its Raft instance, its state machine and its pending requests.
 pub(crate) struct Replica {
     consensus: Consensus,
     machine: Machine,
@@ -69,25 +71,26 @@ pub(crate) struct Replica {
     expiry_search: expiry::ExpirySearch,
     cut: Option<Box<cut::LeaderCut>>,
     backup: Option<Box<backup_cut::LeaderBackup>>,
-    /// The size of the newest checkpoint.
+    /// The shard's size, as of the newest checkpoint.
     size: ShardSize,
 }
 
-/// All that a replica needs to start.
+/// The recovered state and parameters needed to open a replica.
 pub(crate) struct ReplicaInit {
     pub(crate) shard: ShardId,
     pub(crate) recovered: RecoveredShard,
-    /// The newest checkpoint's place and the configuration there, if one is readable.
+    /// The log position of the newest checkpoint and the Raft configuration at that position, or `None` if no
+    /// checkpoint is readable.
     pub(crate) checkpoint: Option<Boundary>,
     pub(crate) initial: Option<StateHeader>,
     pub(crate) seed: u64,
 }
 
 impl Replica {
-    /// Begins from the log and the newest checkpoint.
+    /// Opens a replica from its recovered Raft log and its newest checkpoint.
     ///
     /// # Errors
-    /// If the log has lost what it once held: then nothing may be answered on its strength.
+    /// Fails if the log has lost data that it previously contained. Such a log must not be used to respond to anything.
     pub(crate) fn open(opening: ReplicaInit, settings: &Settings) -> Result<Self, BadLog> {
         let ReplicaInit { shard, recovered, checkpoint, initial, seed } = opening;
         let id = recovered.replica;
@@ -104,26 +107,27 @@ impl Replica {
     }
 }
 
-/// A turn.
+/// The replica's work in one event loop turn.
 impl Replica {
-    /// Takes a request; it is answered now, or later, exactly once.
+    /// Handles a request. The request receives exactly one response, either immediately or later.
     pub(crate) fn request(&mut self, request: Request, default: Durability, cx: &mut Context<'_>) {
         let admitted = self.requests.admit(request, default, &mut self.consensus, &self.machine, cx);
         self.handle_if_failed(admitted, cx);
     }
 
-    /// Checks that this replica would take a transaction as its primary shard.
+    /// Checks that this replica would accept `transaction` as the transaction's primary shard.
     pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
     }
 
-    /// Queues a command of the node's own, unless too many wait or it would disturb a backup. No request waits for it.
+    /// Queues a command that the node itself issued, with no client waiting for the result. Returns false if too many
+    /// commands are pending, or if the command would interfere with a backup.
     pub(crate) fn queue_internal(&mut self, command: Command) -> bool {
         !(self.backup.is_some() && command.is_mark()) && self.requests.queue_internal(command)
     }
 
-    /// Takes a message of the group from another node.
+    /// Handles a Raft message from another node.
     pub(crate) fn step(&mut self, from: NodeId, message: &RaftMessage, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;
@@ -133,17 +137,19 @@ impl Replica {
         self.handle_if_failed(stepped.map_err(Fault::BadLog), cx);
     }
 
-    /// One tick of the logical clock.
+    /// Advances the replica's logical clock by one tick.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;
         }
 
-        // Expiry comes before raft's tick, which may begin a hand-over and needs the shard's present time for it.
+        // Run expiry before raft's tick, which may start a leadership transfer and needs the shard's current time for
+        // it.
         self.expire_keys(cx);
         self.consensus.tick(self.machine.applied(), self.requests.was_confirmed_current(), cx);
 
-        // A shrink waits while the state of a voter is in doubt. Only newer reports can end that doubt.
+        // Shrinking the group is postponed while any voter's state is suspect. Only newer checkpoint reports can clear
+        // the suspicion.
         let machine = &self.machine;
         if self.consensus.advance_plan(machine.applied().is_some(), |voter| machine.is_suspect(voter), cx) {
             self.machine.marks.request_reports(&self.consensus, cx);
@@ -166,7 +172,7 @@ impl Replica {
         self.handle_if_failed(queued, cx);
     }
 
-    /// A fetch has ended: the work that waited for it goes on.
+    /// Resumes the work that was waiting for a disk fetch, now that the fetch has completed.
     pub(crate) fn fetched(&mut self, fetch: &Fetch, cx: &mut Context<'_>) {
         match (fetch.purpose, &fetch.lookup) {
             (FetchPurpose::Read(number), _) => self.requests.fetched(number),
@@ -179,37 +185,38 @@ impl Replica {
         }
     }
 
-    /// Proposes, syncs, applies and answers until nothing is left, or the turn may do no more. Gives raft's messages
-    /// with snapshots that other replicas need.
+    /// Proposes, syncs and applies entries and responds to requests, until no work is left or the limits for this event
+    /// loop turn are reached. Returns the Raft snapshot messages that must be sent to other replicas.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Vec<RaftMessage> {
         let mut unsent = Vec::new();
-        // An entry that is applied may free a round or end a hand-over, so that a second pass finds more to do.
+        // Applying an entry may unblock a ReadIndex round or complete a leadership transfer, which creates work for
+        // another pass.
         for _ in 0..PASSES_MAX {
             self.unblock(cx);
             self.propose(cx);
             self.take_readies(&mut unsent, cx);
 
-            // The role is checked before anything is applied: a deposed leader must not take the outcomes of another
-            // leader's entry for its own.
+            // Check for a role change before applying anything. A deposed leader must not mistake the outcomes of
+            // another leader's entry for those of its own proposals.
             self.observe_role(cx);
             self.apply_and_answer(cx);
 
-            // raft starts a hand-over only when all proposed writes are answered. A leader that is deposed sooner could
-            // only call their outcome unknown.
+            // Only start raft's leadership transfer once all proposed writes have a response. A leader that stepped
+            // down earlier could only report their outcome as unknown.
             if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
                 self.consensus.start_raft_transfer();
             }
 
             if self.expiry_search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
-                // A full expiry has left keys that are due. With one expiry a tick, the shard could fall behind for
-                // good.
+                // The last expiry batch was full, and more keys are due. With only one batch per tick, the shard might
+                // never catch up.
                 point!(ExpiryContinued);
                 self.queue_due(cx);
                 self.propose(cx);
             }
             if self.backup.is_some() {
                 self.advance_backup(cx);
-                // The backup may have ended, and its hold with it.
+                // The backup may have finished and stopped holding back writes.
                 self.propose(cx);
             }
 
@@ -223,7 +230,7 @@ impl Replica {
         unsent
     }
 
-    /// Lets the requests go on whose locks are gone.
+    /// Resumes the requests that were blocked on transaction locks that have since been released.
     #[inline]
     fn unblock(&mut self, cx: &mut Context<'_>) {
         if self.requests.can_unblock(&self.machine) {
@@ -232,7 +239,8 @@ impl Replica {
         }
     }
 
-    /// Proposes all commands that were queued, unless they are held, and seeks a proof for all reads that wait.
+    /// Proposes all queued commands, unless a cut or backup is holding back writes, and starts a ReadIndex confirmation
+    /// for all waiting reads.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
             let is_held = (self.cut.is_some() && self.hold_or_lapse(cx))
@@ -241,32 +249,35 @@ impl Replica {
         }
     }
 
-    /// Takes Readies until there is none. Messages with snapshots are added to `unsent`: the node sends the files
-    /// first.
+    /// Drains raft's `Ready`s. Snapshot messages are appended to `unsent` instead of being sent, because the node must
+    /// transfer the snapshot's files first.
     fn take_readies(&mut self, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_>) {
         while self.consensus.has_ready() {
             if let Some(install) = self.consensus.take_ready(cx, unsent) {
-                // The snapshot has replaced the log, so the old state can't go on, and the proofs of its age are void.
+                // The snapshot replaced the log, so the old state can't be used any more, and earlier confirmations of
+                // its freshness no longer hold.
                 self.machine.begin_install(install, &mut self.consensus);
                 self.requests.state_lost();
             }
-            // A Ready without records need not wait for a sync, unless an earlier one does.
+            // A `Ready` without WAL records doesn't need to wait for a sync, unless an earlier `Ready` is still
+            // waiting.
             self.release(None, unsent, cx);
         }
-        // raft ignores a snapshot that the log has overtaken, and says nothing of it.
+        // raft silently ignores a snapshot that the log has already caught up with.
         if self.consensus.forget_refused_snapshot() {
             self.machine.receiver.snapshot_refused(cx);
         }
     }
 
-    /// The log has synced all blocks up to this one. Gives raft's messages with snapshots that other replicas need.
+    /// Notifies the replica that the WAL is synced up to and including `batch`. Returns the Raft snapshot messages that
+    /// must be sent to other replicas.
     pub(crate) fn synced(&mut self, batch: BatchNumber, cx: &mut Context<'_>) -> Vec<RaftMessage> {
         let mut unsent = Vec::new();
         self.release(Some(batch), &mut unsent, cx);
         unsent
     }
 
-    /// Lets go of the Readies whose blocks are synced.
+    /// Completes the `Ready`s whose WAL blocks are synced.
     fn release(&mut self, synced: Option<BatchNumber>, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_>) {
         while let Some(released) = self.consensus.release(synced, cx, unsent) {
             if released.is_install {
@@ -275,7 +286,7 @@ impl Replica {
         }
     }
 
-    /// Tells requests and the node if role, term or leader have changed.
+    /// Notifies the pending requests and the node if the replica's role, term or leader changed.
     fn observe_role(&mut self, cx: &mut Context<'_>) {
         let Some(change) = self.consensus.observe() else { return };
         point!(LeaderUnverified if change.leads && self.state().is_none());
@@ -286,10 +297,10 @@ impl Replica {
         cx.notice(Notice::Role { shard, leads: change.leads, term, leader });
     }
 
-    /// Applies committed entries and answers the requests that waited for them.
+    /// Applies committed entries, and responds to the requests that were waiting for them.
     fn apply_and_answer(&mut self, cx: &mut Context<'_>) {
-        // A state in dispute may be wrong, so the waiting requests are refused before it gives them any outcome.
-        // Entries are applied all the same, since a later mark may end the dispute.
+        // A disputed state may be wrong, so reject the pending requests before they get any outcome from it. Entries
+        // are still applied, because a later checkpoint mark may resolve the dispute.
         if self.machine.is_disputed() {
             self.requests.refuse_all(&self.machine, cx);
         }
@@ -300,7 +311,8 @@ impl Replica {
             }
         }
 
-        // Reads come after the entries, since those may have brought the state up to the index that a read waits for.
+        // Serve reads after applying entries, which may have advanced the state to the index that a read is waiting
+        // for.
         self.requests.settle_probe(&self.machine);
         if !self.machine.is_disputed() {
             let answered = self.requests.answer_waiting(&self.consensus, &self.machine, cx);
@@ -319,11 +331,12 @@ impl Replica {
             let index = applied.index;
             let is_mark = applied.commands.iter().any(Command::is_mark);
 
-            // The answer may read the records that were gathered for the entry, so they are dropped only afterwards.
+            // The response may read the records that were prefetched for the entry, so only drop them afterwards.
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             self.machine.end_entry();
 
-            // The state must freeze before the next entry is applied, so that all replicas compare the same index.
+            // Freeze the state before applying the next entry, so that all replicas compare checkpoints at the same
+            // index.
             if is_mark {
                 self.machine.checkpoint_at_mark(index, &self.consensus, cx);
                 self.mark_applied(cx);
@@ -336,19 +349,22 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether only the bounds of this turn have kept entries from being applied, or scans from being answered.
+    /// Returns whether there are entries to apply or scans to serve that were only deferred because of this event loop
+    /// turn's budget.
     pub(crate) fn has_more_work(&self, cx: &Context<'_>) -> bool {
         self.machine.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.machine)
     }
 
-    /// At the end of a turn that has touched the replica: begins a checkpoint if one is due, or has a mark proposed.
+    /// Starts a checkpoint or queues a checkpoint mark if one is due. Called at the end of each event loop turn in
+    /// which the replica was active.
     pub(crate) fn checkpoint_if_due(&mut self, cx: &mut Context<'_>) {
         if self.machine.checkpoint_if_due(&self.consensus, cx) {
             self.requests.queue_internal(Command::Mark);
         }
     }
 
-    /// The same at the end of a turn with a tick, which also counts for the timers of checkpoints and marks.
+    /// Advances the checkpoint and mark timers, and then starts a checkpoint or queues a mark if one is due. Called at
+    /// the end of each event loop turn that includes a tick.
     pub(crate) fn tick_checkpoints(&mut self, cx: &mut Context<'_>) {
         self.machine.tick_checkpoints(&self.consensus, cx);
         self.checkpoint_if_due(cx);
@@ -356,7 +372,7 @@ impl Replica {
     }
 }
 
-/// Faults.
+/// Fault handling.
 impl Replica {
     fn handle_if_failed<E: Into<Fault>>(&mut self, result: Result<(), E>, cx: &mut Context<'_>) {
         if let Err(fault) = result {
@@ -364,12 +380,13 @@ impl Replica {
         }
     }
 
-    /// The replica can't go on with its state, or with its log.
+    /// Handles a fault that made the replica's state or Raft log unusable.
     fn handle_fault(&mut self, fault: Fault, cx: &mut Context<'_>) {
         match fault {
-            // The state comes back from this node's own files, so requests may go on waiting for it.
+            // The state is reloaded from local files, so requests can keep waiting for it.
             Fault::Distrusted(reason) => self.reload(reason, cx),
-            // In the next two cases the state must come from a peer. That may take long, so callers are sent elsewhere.
+            // In the next two cases the state must be fetched from a peer. That can be slow, so reject pending requests
+            // and let clients try another replica.
             Fault::NoCheckpoint(reason) => {
                 self.machine.await_peer_state(reason, cx);
                 self.requests.refuse_all(&self.machine, cx);
@@ -385,7 +402,8 @@ impl Replica {
         assert!(self.state().is_none(), "a replica serves nothing from a state with a fault");
     }
 
-    /// The state can't be trusted any more: it is loaded again, and the log applied to it.
+    /// Discards a state that can no longer be trusted, reloads it from the checkpoint, and replays the Raft log on top
+    /// of it.
     pub(crate) fn reload(&mut self, reason: String, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
             self.machine.reload(reason, &mut self.consensus, cx);
@@ -393,7 +411,8 @@ impl Replica {
         }
     }
 
-    /// The replica was removed from its group: it answers all that waits, and takes part in nothing any more.
+    /// Shuts the replica down after it was removed from its Raft group. Fails all pending requests, and stops
+    /// participating in the group.
     pub(crate) fn retire(&mut self, cx: &mut Context<'_>) {
         self.machine.retire();
         self.end_backup("the replica has moved", cx);
@@ -403,8 +422,7 @@ impl Replica {
         self.requests.refuse_all(&self.machine, cx);
     }
 
-    /// Takes the replica out of service: it answers no request and acknowledges no entry until the node is started
-    /// again.
+    /// Takes the replica out of service. It serves no requests and acknowledges no entries until the node restarts.
     pub(crate) fn quarantine(&mut self, reason: &str, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;

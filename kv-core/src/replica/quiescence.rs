@@ -1,33 +1,37 @@
-//! Quiescent replicas: most ticks and heartbeats change nothing, and a node may have a thousand replicas.
+//! Quiescence for idle replicas. A node may have a thousand replicas, and most ticks and heartbeats change nothing.
 //!
-//! A replica is *idle* when no request waits, all that is committed is applied and told to watched followers, no
-//! checkpoint is due, and role, term and leader are those that were last told: a pass over it would do nothing. It is
-//! *quiescent* when ticks, too, would only count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and
-//! heartbeats ([`crate::replica::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
+//! A replica is *idle* if a pass over it would do nothing: no request is pending, all committed entries are applied and
+//! announced to followers with watches, no checkpoint is due, and its role, term and leader are unchanged since they
+//! were last reported. It is *quiescent* if, in addition, ticks would only advance its counters. A [`Quiescence`] then
+//! handles ticks and heartbeats on its behalf ([`crate::replica::consensus::heartbeats`]), and an ordinary node tick
+//! touches no other part of the replica.
 //!
-//! Invariant: the outputs of a turn, and their order, are the same as if no replica were quiescent. raft is given every
-//! tick and every message. `node::tests::quiescence` runs the same cluster with all replicas woken before each turn,
-//! and compares every turn.
+//! Invariant: the outputs of an event loop turn, and their order, are the same as if no replica were quiescent. raft
+//! eventually receives every tick and every message. `node::tests::quiescence` checks this by running a second copy of
+//! a cluster that wakes all replicas before each turn, and comparing every turn.
 
 use super::{Replica, consensus::heartbeats::HeartbeatProxy};
 use crate::{state::ShardState, turn::Context};
 
-/// Stands in for a quiescent replica: the little that a node needs of it.
+/// A small proxy for a quiescent (idle) replica, which holds the little state that the node needs until the replica
+/// wakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Quiescence {
     pub(crate) heartbeats: HeartbeatProxy,
-    /// Checks for due checkpoints that were skipped while the replica is quiescent: one for each turn with ticks.
+    /// Number of checkpoint checks skipped while the replica was quiescent. There is one check per event loop turn that
+    /// includes a tick.
     skipped_checks: u64,
-    /// The visit at which a checkpoint may be due.
+    /// Number of checkpoint checks after which a checkpoint may be due, so that the replica must be woken.
     check_due: u64,
-    /// Bytes of the replica's sessions.
+    /// Memory used by the replica's client sessions, in bytes.
     pub(crate) sessions_bytes: usize,
-    /// Bytes of its log in memory.
+    /// Size of the replica's in-memory Raft log, in bytes.
     pub(crate) log_bytes: usize,
 }
 
 impl Quiescence {
-    /// A visit for checkpoints; false if the replica must be woken for it.
+    /// Tries to skip a periodic checkpoint check. Returns false if a checkpoint may be due, in which case the replica
+    /// must be woken.
     pub(crate) fn skip_checkpoint_check(&mut self) -> bool {
         let is_due = self.skipped_checks + 1 >= self.check_due;
         self.skipped_checks += u64::from(!is_due);
@@ -36,18 +40,18 @@ impl Quiescence {
 }
 
 impl Replica {
-    /// Whether a pass over the replica in this turn could do anything.
+    /// Returns whether the replica may have work to do in this event loop turn.
     pub(crate) fn needs_pass(&self, cx: &Context<'_>) -> bool {
         !(self.has_no_work(cx) && self.consensus.is_idle())
     }
 
-    /// Sends raft's messages if that is all there is to do, and they are heartbeats or answers to them. False if a pass
-    /// is needed.
+    /// Sends raft's pending messages if they are all heartbeats or heartbeat responses and the replica has no other
+    /// work. Returns false if the replica needs a full processing pass instead.
     pub(crate) fn pass_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
         self.has_no_work(cx) && self.consensus.send_heartbeats(cx)
     }
 
-    /// Whether only raft may have something to do.
+    /// Returns whether the replica has no pending work, apart from any work inside raft.
     fn has_no_work(&self, cx: &Context<'_>) -> bool {
         self.backup.is_none()
             && !self.consensus.has_successor()
@@ -56,10 +60,10 @@ impl Replica {
             && self.machine.is_idle(&self.consensus, cx)
     }
 
-    /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
-    /// [`Self::tick_checkpoints`], which may give it work.
+    /// Returns a proxy that can stand in for the replica, if the replica has nothing to do except count ticks. Must be
+    /// called after [`Self::tick_checkpoints`], which may create work.
     pub(crate) fn quiesce(&self, cx: &Context<'_>) -> Option<Quiescence> {
-        // A leader that is unfit hands over in its ticks, which the stand-in can't do.
+        // A leader on a degraded or slow node transfers leadership from its tick handler, which the proxy can't do.
         let must_stay_awake = cx.pressure.is_degraded() || (cx.pressure.is_slow() && self.leads());
         if must_stay_awake || !self.has_no_work(cx) {
             return None;
@@ -71,7 +75,7 @@ impl Replica {
         Some(Quiescence { heartbeats, skipped_checks: 0, check_due, sessions_bytes, log_bytes })
     }
 
-    /// Gives the replica the ticks and heartbeats that were taken in its place.
+    /// Wakes a quiescent replica by replaying the ticks and heartbeats that its proxy handled.
     pub(crate) fn wake(&mut self, missed: &Quiescence) {
         debug_assert!(self.requests.is_idle(), "a request wakes a quiescent replica before it waits there");
         missed.heartbeats.replay(&mut self.consensus);

@@ -1,26 +1,26 @@
-//! The state machine of one replica: it applies committed entries, makes checkpoints, and replaces a state that is
-//! lost.
+//! A replica's state machine. It applies committed entries, writes checkpoints, and replaces the state if it is lost.
 //!
-//! The state is *live* once a checkpoint was read and proven. Only a live state applies and serves. Without one the
-//! replica keeps its log, votes and acknowledges, but it campaigns late and hands leadership away.
+//! The state is *live* once a checkpoint has been loaded and verified. Only a live state applies entries and serves
+//! requests. A replica without a live state still keeps its Raft log, votes and acknowledges entries, but it delays
+//! campaigning, and transfers leadership away if elected.
 //!
-//! Invariant: raft's `applied` only says which entries were handed out. The state has an applied index of its own, and
-//! applies entries from the log in memory. So a state that is lost (a failed key index, an install) is loaded again,
-//! and the log replayed on it, without raft noticing.
+//! Invariant: raft's `applied` index only tracks which entries raft has handed out. The state has its own applied
+//! index, and applies entries from the in-memory Raft log. A state that is lost (after a key index failure or a
+//! snapshot install) can therefore be reloaded, and the log replayed on top of it, without involving raft.
 //!
-//! Three files drive the [`Machine`]:
+//! Three modules drive the [`Machine`]:
 //!
-//! - [`apply`] applies one entry after the other, once [`gathering`] has the old records that it reads.
-//! - [`checkpoints`] makes checkpoints and gives up log. **Start there**: it explains checkpoints and marks.
-//! - [`load`] reads and proves the state, and gives it up.
+//! - [`apply`] applies entries one at a time, once [`prefetch`] has loaded the existing records that an entry reads.
+//! - [`checkpoints`] writes checkpoints and truncates the Raft log. **Start there**: it explains checkpoints and marks.
+//! - [`load`] loads and verifies the state, and discards it.
 //!
-//! The other files are its parts. [`marks`] compares checkpoints with those of the other replicas. [`transfer`]
-//! receives one that a peer has sent an [`offer`] of, with [`pieces`] and [`verification`], and [`retained`] keeps log
-//! and files until a receiver has caught up. [`clock`] estimates the shard's time, and [`history`] keeps recent changes
-//! for watches.
+//! The other modules are its components. [`marks`] compares checkpoints with those of the other replicas. [`transfer`]
+//! receives a checkpoint after a peer has sent an [`offer`], with the help of [`pieces`] and [`verification`], and
+//! [`retained`] retains log entries and files until a snapshot receiver has caught up. [`clock`] estimates the shard's
+//! time, and [`history`] keeps recent changes for watches.
 //!
-//! A function that finds the state or the log unfit returns a [`Fault`]. The replica deals with it, since requests may
-//! wait for the state.
+//! A function that finds the state or the log unusable returns a [`Fault`]. The replica handles the fault, because
+//! requests may be waiting for the state.
 
 mod apply;
 mod checkpoints;
@@ -48,17 +48,17 @@ use crate::{
     turn::{Context, message::TimeReport},
 };
 
-/// The bit that sets the ids of pinned trees apart from those of replicas.
+/// The bit that is set in the ids of pinned trees, so that they can't collide with replica ids in the key index.
 const PINNED_TREE: u64 = 1 << 63;
 
-/// The state of one replica, with its checkpoints.
+/// A replica's state machine, together with its checkpoints.
 pub(crate) struct Machine {
     shard: ShardId,
     replica: ReplicaId,
-    /// For the hash that finds the records of the state.
+    /// Seed for the hash function that the state's in-memory tables use to look up records.
     table_seed: u64,
     phase: Phase,
-    /// The state of a shard without entries. It is of use while nothing of the log has been given up.
+    /// The shard's initial state, before any entry is applied. Only usable while the Raft log has never been truncated.
     initial: Option<StateHeader>,
     loads: Loads,
     prefetcher: Prefetcher,
@@ -70,17 +70,17 @@ pub(crate) struct Machine {
     pub(crate) history: History,
 }
 
-/// How far the state of a replica can be trusted.
+/// The lifecycle phase of a replica's state machine, which determines whether the state can be used.
 pub(crate) enum Phase {
-    /// It is being loaded and proven.
+    /// The state is being loaded from a checkpoint and verified.
     Loading,
-    /// There is no readable checkpoint: it must come from a peer.
+    /// The replica has no readable checkpoint, and must fetch one from a peer.
     Stateless,
-    /// It is proven: it applies and serves.
+    /// The state is verified. The replica applies entries and serves requests.
     Live(Box<ShardState>),
-    /// The replica takes part in nothing until the node is started again, for this reason.
+    /// The replica is out of service until the node restarts. Holds the reason.
     Quarantined(String),
-    /// The replica was removed from its group, and is about to be deleted.
+    /// The replica was removed from its Raft group and is about to be deleted.
     Removed,
 }
 
@@ -93,16 +93,16 @@ impl Phase {
     }
 }
 
-/// The reason for which a replica can't go on with its state, or with its log.
+/// A failure that makes a replica's state or Raft log unusable.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// The key index failed, or told something wrong: the state is loaded again.
+    /// The key index failed or returned wrong data, so the state must be reloaded.
     Distrusted(String),
-    /// No readable checkpoint is of use: the state must come from a peer.
+    /// There is no usable checkpoint on this node, so the state must be fetched from a peer.
     NoCheckpoint(String),
-    /// A majority of the replicas holds another state: this one is given up.
+    /// A quorum of replicas agrees on a different state, so the local state must be discarded.
     Outvoted,
-    /// The log is not the group's, or has lost entries: the replica is taken out of service.
+    /// The Raft log has diverged from the group's log or has lost entries, so the replica must be quarantined.
     BadLog(&'static str),
 }
 
@@ -113,8 +113,8 @@ impl From<StoreError> for Fault {
 }
 
 impl Machine {
-    /// A replica's state before it is loaded. `install` is the last install in the log: its files may not be switched
-    /// yet.
+    /// Creates a state machine whose state is not loaded yet. `install` is the last snapshot install recorded in the
+    /// WAL, whose files may not have been moved into place yet.
     pub(crate) fn new(
         shard: ShardId,
         replica: ReplicaId,
@@ -139,24 +139,26 @@ impl Machine {
         }
     }
 
-    /// The state, if it is live.
+    /// Returns the shard's state, or `None` if it is not live.
     pub(crate) fn state(&self) -> Option<&ShardState> {
         self.phase.state()
     }
 
-    /// Orders the state's memtables for scans, as far as the budget of bytes allows. Returns whether they are ordered.
+    /// Sorts the state's memtables for scans, deducting the work from `budget` (in bytes) and stopping when that runs
+    /// out. Returns whether the memtables are fully sorted.
     pub(crate) fn sort_memtables(&mut self, budget: &mut usize) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
         state.order(budget)
     }
 
-    /// Pins the state and its tree; `None` if there is no state with keys, or the key index fails.
+    /// Pins the current state and its tree in the key index, for a point-in-time read. Returns `None` if the state is
+    /// not live or owns no keys, or if the key index fails.
     pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<Pin> {
         let time = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return None };
         let arc = state.arc()?;
 
-        // The checkpoint thread may have added the frozen memtable to the tree already, but nothing newer.
+        // The checkpoint thread may already have added the frozen memtable to the tree, but nothing newer.
         let tree = ReplicaId(cx.unique.next_number() | PINNED_TREE);
         cx.store.pin(self.replica, tree).ok()?;
         let pin = state.pin(tree, arc, time);
@@ -164,7 +166,7 @@ impl Machine {
         Some(pin)
     }
 
-    /// A number that grows with each load of the state.
+    /// Returns a counter that increases every time the state is loaded.
     pub(crate) fn load_number(&self) -> u64 {
         self.loads.begun
     }
@@ -173,7 +175,7 @@ impl Machine {
         &self.phase
     }
 
-    /// The last index applied, if the state is live.
+    /// Returns the applied index, or `None` if the state is not live.
     pub(crate) fn applied(&self) -> Option<LogIndex> {
         self.state().map(|state| state.applied().0)
     }
@@ -182,52 +184,55 @@ impl Machine {
         matches!(self.phase, Phase::Quarantined(_) | Phase::Removed)
     }
 
-    /// Whether replicas hold different states and no majority agrees on one: this replica answers no client then.
+    /// Returns whether the replicas' states have diverged and no quorum agrees on any one of them. A replica does not
+    /// serve clients during such a dispute.
     pub(crate) fn is_disputed(&self) -> bool {
         self.marks.is_disputed() && self.state().is_some()
     }
 
-    /// Whether a voter's state may be wrong: there is a dispute, or its last report contradicts this replica.
+    /// Returns whether `voter` may have an incorrect state, either because the replicas' states are in dispute or
+    /// because its last checkpoint report contradicts this replica.
     pub(crate) fn is_suspect(&self, voter: ReplicaId) -> bool {
         self.is_disputed() || self.marks.is_contradicted_by(voter)
     }
 
-    /// Gives the state up, since the replica was removed from its group.
+    /// Drops the state because the replica was removed from its Raft group.
     pub(crate) fn retire(&mut self) {
         self.phase = Phase::Removed;
         self.receiver.abandon();
     }
 
-    /// Gives the state up for good.
+    /// Drops the state and takes the state machine out of service until the node restarts.
     pub(crate) fn quarantine(&mut self, reason: &str) {
         self.phase = Phase::Quarantined(reason.to_owned());
         self.receiver.abandon();
     }
 
-    /// The index of the newest durable checkpoint.
+    /// Returns the log index of the newest durable checkpoint.
     pub(crate) fn checkpoint_index(&self) -> Option<LogIndex> {
         self.checkpointing.newest()
     }
 
-    /// The digest of the newest checkpoint that was made or proven here.
+    /// Returns the digest of the newest checkpoint that this replica wrote or verified.
     pub(crate) fn digest(&self) -> Option<Digest> {
         self.checkpointing.digest()
     }
 
-    /// Damages the state without an entry in the log, for the simulator.
+    /// Corrupts the state without going through the Raft log, for fault injection in the simulator. Returns false if
+    /// the state is not live.
     pub(crate) fn corrupt(&mut self, random: u64) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
         state.corrupt(random);
         true
     }
 
-    /// Bytes of changes in memory that no checkpoint has taken over.
+    /// Returns the size in bytes of the memtables, which hold the changes that are not in a checkpoint yet.
     pub(crate) fn table_bytes(&self) -> usize {
         self.state().map_or(0, |state| state.active_bytes() + state.frozen_bytes())
     }
 
-    /// Whether a turn has nothing to do here: all that is committed is applied, nothing is being received, and no
-    /// checkpoint is requested.
+    /// Returns whether the state machine has no work in this event loop turn: all committed entries are applied, no
+    /// snapshot is being received, and no checkpoint is requested.
     pub(crate) fn is_idle(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let has_applied_all = match &self.phase {
             Phase::Live(state) => state.applied().0 >= consensus.applicable_index(),
@@ -241,11 +246,12 @@ impl Machine {
             && !consensus.log().is_snapshot_wanted()
     }
 
-    /// If ticks would only count here: the number of ticks after which a checkpoint may be due. A turn with several
-    /// ticks counts as one, here and in [`Self::advance_ticks`].
+    /// Checks whether the state machine can become quiescent, meaning that ticks would only advance its counters. If
+    /// so, returns the number of ticks until a checkpoint may be due. A turn with several ticks counts as a single
+    /// tick, both here and in [`Self::advance_ticks`].
     pub(crate) fn quiesce(&self, consensus: &Consensus, cx: &Context<'_>) -> Option<u64> {
         let state = self.state()?;
-        // A leader whose keys have deadlines looks for due ones at every tick.
+        // If any keys have a TTL, the leader checks for expired keys on every tick.
         let is_quiescent = !(state.has_deadlines() && consensus.leads())
             && self.clock.is_quiescent(state)
             && !self.receiver.has_partial()
@@ -256,25 +262,25 @@ impl Machine {
             && self.marks.is_quiescent(consensus);
         let ticks_left = self.checkpointing.ticks_left(cx.settings.checkpoint_ticks);
 
-        // A state without changes is never due for a checkpoint by its age.
+        // An unchanged state never needs a time-based checkpoint.
         is_quiescent.then_some(if state.is_changed() { ticks_left } else { u64::MAX })
     }
 
-    /// Counts ticks that passed while this was quiescent.
+    /// Advances the checkpoint and mark timers by the ticks that passed while the replica was quiescent.
     pub(crate) fn advance_ticks(&mut self, ticks: u64) {
         self.checkpointing.advance_ticks(ticks);
         self.marks.advance_ticks(ticks);
     }
 }
 
-/// The shard's time.
+/// The shard's clock, which drives key expiry.
 impl Machine {
-    /// The shard's time now, by this replica's estimate.
+    /// Returns this replica's estimate of the shard's current time.
     pub(crate) fn time(&self, cx: &Context<'_>) -> LogTime {
         self.clock.time(cx.steady)
     }
 
-    /// The first keys that are due now.
+    /// Returns the first batch of keys whose TTL has run out by the shard's current time.
     pub(crate) fn due(
         &mut self,
         tree: &Tree<'_>,
@@ -286,19 +292,20 @@ impl Machine {
         state.due_keys(tree, now, appended_bytes_max)
     }
 
-    /// Whether the replica waits for the estimates of others, and must write no time meanwhile.
+    /// Returns whether the replica is still waiting for the other replicas' time estimates. Until they arrive, it must
+    /// not write a time to the Raft log.
     pub(crate) fn awaits_time_estimates(&self) -> bool {
         self.clock.awaits_estimates(self.state())
     }
 
-    /// Each tick: exchanges estimates with the other replicas.
+    /// Exchanges estimates of the shard's time with the other replicas. Called on every tick.
     pub(crate) fn tick_clock(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(state) = self.phase.state() {
             self.clock.tick(state, consensus, cx);
         }
     }
 
-    /// Takes the estimate of another replica.
+    /// Handles another replica's estimate of the shard's time.
     pub(crate) fn handle_time_report(
         &mut self,
         from: NodeId,

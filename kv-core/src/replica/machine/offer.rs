@@ -1,4 +1,4 @@
-//! A peer's offer of a checkpoint, and its checks before anything is fetched.
+//! A peer's offer to send a checkpoint, and the validation that runs before any file is fetched.
 
 use super::Phase;
 use crate::{
@@ -11,20 +11,20 @@ use crate::{
     turn::{io::MessageRefusal, message::RaftMessage},
 };
 
-/// The longest name of an offered file.
+/// Maximum length in bytes of a file name in a checkpoint offer.
 const NAME_BYTES_MAX: usize = 64;
 
-/// A peer's offer of a checkpoint.
+/// A peer's offer to send a checkpoint, which is the first message of a Raft snapshot transfer.
 pub(crate) struct Offer {
     pub(crate) from: NodeId,
     pub(crate) stream: u64,
     pub(crate) manifest: Manifest,
-    /// raft's message; `None` in answer to a request for a state.
+    /// The Raft snapshot message, or `None` if the offer is a response to this replica's own request for a checkpoint.
     pub(crate) message: Option<Box<RaftMessage>>,
 }
 
 impl Offer {
-    /// Decides whether the files may be fetched.
+    /// Validates the offer, and decides whether its files may be fetched.
     pub(super) fn check(&self, phase: &Phase, consensus: &Consensus, map: &CheckedMap) -> MessageAction {
         let Self { from, manifest, message, .. } = self;
         if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
@@ -34,7 +34,7 @@ impl Offer {
             return MessageAction::Refuse(MessageRefusal::OutOfRange);
         }
 
-        // The names become paths in the staging directory.
+        // The file names are used as paths in the staging directory.
         let is_plain = |name: &str| {
             !name.is_empty()
                 && name.len() <= NAME_BYTES_MAX
@@ -48,15 +48,15 @@ impl Offer {
             if !matches!(phase, Phase::Stateless) {
                 return MessageAction::Refuse(MessageRefusal::OfferNotRequested);
             }
-            // Any peer may answer a request for a state, so a mismatch proves nothing about the group's log. The state
-            // is only useless here.
+            // Any peer may respond to a checkpoint request, so a mismatch doesn't show that this replica's log has
+            // diverged from the group's. It only means that the checkpoint is unusable here.
             if validate::has_diverged(consensus, manifest.index, manifest.term) {
                 return MessageAction::Refuse(MessageRefusal::OfferConflictsWithLog);
             }
             return MessageAction::Step;
         };
 
-        // raft decides by the message, and the replica installs the files. Both must describe the same checkpoint.
+        // raft acts on the message, while the replica installs the files, so both must describe the same checkpoint.
         let mark = message.snapshot.as_ref();
         if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
             return MessageAction::Refuse(MessageRefusal::OfferMismatch);

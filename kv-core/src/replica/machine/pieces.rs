@@ -1,7 +1,9 @@
-//! The pieces of a stream between the network and the checkpoint thread: which to request, and which to write next.
+//! Buffers the pieces (file chunks) of a snapshot stream between the network and the checkpoint thread, and decides
+//! which piece to request and which to write next.
 //!
-//! One piece is written at a time, and each write is followed by a request for the next. A sender that is ahead takes
-//! that as room for one more, and a sender that sends only what is requested needs no other treatment.
+//! Pieces are written one at a time, and each write is followed by a request for the next piece. A sender that
+//! pipelines pieces treats that request as credit for one more. The same logic works for a sender that only sends what
+//! was requested.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,12 +13,13 @@ use crate::turn::message::PIECES_AHEAD_MAX;
 
 #[derive(Debug)]
 pub(super) struct Pieces {
-    /// The files that are not complete, each with the offset of its first byte that is not written.
+    /// The incomplete files, as pairs of the file number and the offset of the first unwritten byte.
     missing: VecDeque<(u32, u64)>,
-    /// Pieces of the first of them that wait, by their offsets. Beyond the stream's bound the last is dropped.
+    /// Received pieces of the first incomplete file that are waiting to be written, keyed by offset. If they exceed the
+    /// stream's window, the piece with the highest offset is dropped.
     waiting: BTreeMap<u64, Bytes>,
     is_writing: bool,
-    /// Bytes of the pieces whose write has begun.
+    /// Total size in bytes of the pieces that have been written or are being written.
     fetched_bytes: u64,
 }
 
@@ -30,7 +33,7 @@ impl Pieces {
         }
     }
 
-    /// The file and offset of the first piece that is not written; `None` at the end.
+    /// Returns the file number and offset of the first unwritten piece, or `None` if all files are complete.
     pub(super) fn wanted(&self) -> Option<(u32, u64)> {
         self.missing.front().copied()
     }
@@ -43,7 +46,7 @@ impl Pieces {
         self.fetched_bytes
     }
 
-    /// Takes a piece from the network.
+    /// Buffers a piece received from the network. Ignores it unless it is an unwritten part of the current file.
     pub(super) fn receive(&mut self, file: u32, offset: u64, bytes: Bytes) {
         let is_missing = self.wanted().is_some_and(|(wanted, written)| file == wanted && offset >= written);
         point!(PieceOutOfTurn if !is_missing);
@@ -52,14 +55,15 @@ impl Pieces {
             self.waiting.insert(offset, bytes);
         }
 
-        // A sender that ignores the window must not fill the memory. The piece that is needed last goes, and is
-        // requested again when its turn comes.
+        // A sender that ignores the window must not be able to exhaust memory. Drop the piece that is needed last. It
+        // is requested again later.
         if self.waiting.len() > PIECES_AHEAD_MAX as usize + 1 {
             self.waiting.pop_last();
         }
     }
 
-    /// The piece to write now, with its file and offset.
+    /// Starts writing the next piece, and returns its file number, offset and data. Returns `None` if a write is
+    /// already in progress or the piece has not arrived yet.
     pub(super) fn begin_write(&mut self) -> Option<(u32, u64, Bytes)> {
         let (file, offset) = self.wanted().filter(|_| !self.is_writing)?;
         let bytes = self.waiting.remove(&offset)?;
@@ -68,13 +72,14 @@ impl Pieces {
         Some((file, offset, bytes))
     }
 
-    /// A file of so many bytes is written up to an offset.
+    /// Records that `file`, whose total size is `file_bytes`, has been written up to `next_offset`.
     pub(super) fn written(&mut self, file: u32, next_offset: u64, file_bytes: u64) {
         let Some((_, offset)) = self.missing.front_mut().filter(|(first, _)| *first == file) else { return };
         *offset = next_offset;
         self.is_writing = false;
 
-        // Pieces that are written by now, or that begin beyond the file's end, would never be taken out.
+        // Drop pieces that are already written or that start past the end of the file, since nothing else would remove
+        // them.
         self.waiting.retain(|offset, _| (next_offset..file_bytes).contains(offset));
         if next_offset >= file_bytes {
             self.missing.pop_front();

@@ -1,12 +1,13 @@
-//! Entries and files that are kept until the receiver of a snapshot has caught up.
+//! Retains Raft log entries and checkpoint files until the receiver of a Raft snapshot has caught up.
 //!
-//! A receiver needs the entries behind its snapshot next, so the leader keeps them while the node's bounds allow it.
-//! Otherwise raft sends another snapshot. That *further round* carries only the deltas since the last one, because both
-//! replicas *pin* the files that they share, and no merge replaces those. So rounds get shorter as long as files move
-//! faster than the shard is written, until the log bridges one.
+//! After installing a snapshot, a receiver needs the entries that follow it, so the leader retains them as long as the
+//! node's limits allow. Otherwise raft sends another snapshot. Such a *follow-up round* only carries the delta files
+//! written since the previous round, because both replicas *pin* the files that they share, which stops compaction from
+//! replacing them. As long as files are transferred faster than the shard is written, each round is therefore shorter
+//! than the last, until the retained log covers a whole round.
 //!
-//! *Left out*: a new leader has other files, and may have to send all of them. So a leader that has the choice
-//! keeps the leadership until the receiver has caught up.
+//! *Limitation*: a new leader has different files, and may have to send all of them. A leader therefore avoids
+//! transferring leadership, if it can, until the receiver has caught up.
 
 use std::collections::BTreeMap;
 
@@ -17,21 +18,22 @@ use crate::{
     turn::Context,
 };
 
-/// A voter that gets neither an entry nor a further round for so many ticks has caught up: its shard is idle.
+/// Number of ticks without a new entry or another snapshot after which a voter that installed a snapshot assumes that
+/// its shard is idle and that it has caught up.
 const IDLE_TICKS: u64 = 200;
 
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotRetention {
     receivers: BTreeMap<ReplicaId, ReceiverRetention>,
-    /// The snapshot that this replica has installed, until it has caught up itself.
+    /// Log index of the snapshot that this replica installed. Cleared once the replica has caught up.
     installed: Option<LogIndex>,
-    /// Ticks since it last received or loaded files.
+    /// Number of ticks since this replica last received or loaded checkpoint files.
     idle_ticks: u64,
-    /// The pin that the checkpoint thread has.
+    /// The checkpoint index up to which the checkpoint thread was last instructed to pin files.
     pinned: Option<LogIndex>,
 }
 
-/// The log and the files that a leader keeps for one receiver.
+/// The Raft log entries and checkpoint files that a leader retains for one snapshot receiver.
 #[derive(Debug, Default)]
 struct ReceiverRetention {
     log_above: Option<LogIndex>,
@@ -40,19 +42,20 @@ struct ReceiverRetention {
 }
 
 impl SnapshotRetention {
-    /// For a replica that starts, with the last install in its log.
+    /// Creates the retention state for a starting replica. `installed` is the index of the last snapshot install
+    /// recorded in the WAL.
     pub(super) fn new(installed: Option<LogIndex>) -> Self {
         Self { installed, ..Self::default() }
     }
 
-    /// Keeps the log above an index for a replica. It is given up after so many ticks.
+    /// Retains the Raft log entries after `index` for `replica`. The retention expires after `ticks` ticks.
     pub(crate) fn keep_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         let needs = self.receivers.entry(replica).or_default();
         needs.log_above = Some(index);
         needs.ticks_left = ticks;
     }
 
-    /// The same for the files up to a checkpoint.
+    /// Retains the files up to the checkpoint at `index` for `replica`. The retention expires after `ticks` ticks.
     pub(crate) fn keep_files_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         let needs = self.receivers.entry(replica).or_default();
         needs.files_up_to = Some(index);
@@ -64,12 +67,13 @@ impl SnapshotRetention {
         self.idle_ticks = 0;
     }
 
-    /// Keeps no log for a replica whose snapshot did not arrive: the next will be of the newest checkpoint.
+    /// Stops retaining log entries for a replica whose snapshot transfer failed. Its next snapshot will use the newest
+    /// checkpoint.
     pub(crate) fn release_log(&mut self, replica: ReplicaId) {
         self.receivers.entry(replica).and_modify(|needs| needs.log_above = None);
     }
 
-    /// Keeps no log for the replicas that need entries which a checkpoint covers.
+    /// Stops retaining log entries for every receiver that still needs entries covered by `checkpoint`.
     pub(super) fn release_logs_below(&mut self, checkpoint: Option<LogIndex>) {
         for needs in self.receivers.values_mut() {
             let released = needs.log_above.take_if(|above| Some(*above) < checkpoint);
@@ -77,25 +81,29 @@ impl SnapshotRetention {
         }
     }
 
-    /// Each tick: keeps nothing for replicas that have caught up or are gone, nor at a replica that does not lead.
+    /// Releases the entries and files retained for receivers that have caught up or left the group, or for all
+    /// receivers if this replica is not the leader. Called on every tick.
     pub(crate) fn release_caught_up(&mut self, applied: Option<LogIndex>, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receivers.retain(|replica, needs| {
             let Some(matched) = consensus.matched(*replica).filter(|_| consensus.leads()) else { return false };
-            // The receiver needs no entry that it has acknowledged, so the kept log shrinks as it catches up.
+            // The receiver no longer needs the entries it has acknowledged, so the retained log shrinks as it catches
+            // up.
             needs.log_above = needs.log_above.map(|above| above.max(matched));
-            // A learner gets its vote when it has nearly caught up, and may need one more round before the move ends.
+            // A learner is promoted to voter when it has nearly caught up, and may need one more snapshot before the
+            // move completes.
             Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above)
                 || !consensus.is_settled_voter(*replica)
         });
 
-        // The receiver pins its snapshot's files too, since a further round sends only the deltas on top of them. An
-        // idle shard sends no entry by which the replica could tell that it has caught up, so a timeout stands in.
+        // The receiver also pins its snapshot's files, because a follow-up round only sends the deltas on top of them.
+        // An idle shard has no new entries from which the replica could detect that it has caught up, so fall back to a
+        // timeout.
         let has_caught_up = (applied > self.installed && consensus.has_caught_up()) || self.idle_ticks >= IDLE_TICKS;
         self.installed.take_if(|_| has_caught_up && consensus.is_settled_voter(consensus.id()));
         self.pin(consensus, cx);
     }
 
-    /// Tells the checkpoint thread which files are needed, if that has changed.
+    /// Updates which files the checkpoint thread must protect from compaction, if that has changed.
     pub(crate) fn pin(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let index = self.receivers.values().filter_map(|needs| needs.files_up_to).chain(self.installed).max();
         if std::mem::replace(&mut self.pinned, index) != index {
@@ -103,12 +111,12 @@ impl SnapshotRetention {
         }
     }
 
-    /// Whether nothing is kept.
+    /// Returns whether no log entries or files are being retained.
     pub(super) fn is_empty(&self) -> bool {
         self.receivers.is_empty() && self.installed.is_none()
     }
 
-    /// The index above which the log is kept.
+    /// Returns the index after which Raft log entries must be retained for snapshot receivers, if any.
     pub(super) fn lowest(&self) -> Option<LogIndex> {
         self.receivers.values().filter_map(|needs| needs.log_above).min()
     }

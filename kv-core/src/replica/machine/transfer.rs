@@ -1,15 +1,18 @@
-//! Receiving a checkpoint from another replica.
+//! Receives a checkpoint (a Raft snapshot) from another replica.
 //!
-//! Files are fetched piece by piece into a staging directory and verified there; only then does raft see MsgSnapshot.
-//! If a Ready brings the snapshot, one block holds the install and everything with it, and once that is synced the
-//! files are switched. If none does, staging is thrown away.
+//! The files are fetched piece by piece into a staging directory and verified there. Only then is the `MsgSnapshot`
+//! passed to raft. If raft returns the snapshot in a `Ready`, the install record and the rest of that `Ready` are
+//! written in a single WAL block, and the files are moved into place once the block is synced. If raft ignores the
+//! snapshot, the staging directory is deleted.
 //!
-//! A stream that breaks off leaves the unfinished files in staging. A later stream of the same checkpoint sends only
-//! the missing bytes, even from the middle of a file, so a large checkpoint may need several streams. Unfinished files
-//! that no stream resumes are removed after the longest time of a stream, or at once if the disk gets full. The files
-//! of another checkpoint replace them, and copy what both have in common. Staging does not outlive the process.
+//! An interrupted stream leaves its incomplete files in the staging directory. A later stream for the same checkpoint
+//! sends only the missing bytes, resuming in the middle of a file if necessary, so a large checkpoint can be
+//! transferred over several streams. If no stream resumes them, the incomplete files are deleted after the maximum
+//! stream duration, or immediately if the disk fills up. A transfer of a different checkpoint replaces them, after
+//! copying the data that both checkpoints share. Staged files do not survive a process restart.
 //!
-//! A replica whose own checkpoint can't be read fetches one in the same way, without raft: its log goes on from there.
+//! A replica whose own checkpoint is unreadable fetches one in the same way, but without involving raft: its existing
+//! log continues from the fetched checkpoint.
 
 use super::{Fault, Phase, load::Loads, offer::Offer, pieces::Pieces, verification::VerificationPacer};
 use crate::{
@@ -30,41 +33,41 @@ use crate::{
     },
 };
 
-/// Ticks without a piece after which it is requested again.
+/// Number of ticks to wait for a snapshot piece before requesting it again.
 const RESEND_TICKS: u64 = 20;
-/// Ticks without progress after which a stream is given up.
+/// Number of ticks without progress after which a snapshot stream is aborted.
 const IDLE_TICKS_MAX: u64 = 400;
 
-/// The receiving end of a replica for checkpoints.
+/// The receiving side of Raft snapshot transfers for one replica.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     shard: ShardId,
     replica: ReplicaId,
     transfer: Option<Transfer>,
-    /// The files of a transfer that broke off.
+    /// The staged files of an interrupted transfer, kept so that a later stream can resume it.
     partial: Option<PartialTransfer>,
-    /// Ticks without a readable checkpoint.
+    /// Number of ticks that the replica has spent without a readable checkpoint.
     stateless_ticks: u64,
-    /// The number of requests for a state. It picks the next peer.
+    /// Number of checkpoint requests sent so far. Used to choose the next peer in round-robin order.
     requests: usize,
 }
 
-/// What the sender hears at the end of a stream.
+/// The result that is reported to the sender at the end of a snapshot stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StreamEnd {
-    /// The replica has all that the snapshot holds.
+    /// The receiving replica has everything that the snapshot contains.
     Complete,
     Failed,
 }
 
-/// A checkpoint on its way to this replica. At most one per replica.
+/// An incoming checkpoint transfer. A replica has at most one at a time.
 #[derive(Debug)]
 struct Transfer {
     from: NodeId,
     stream: u64,
     manifest: Manifest,
     staging: StagingId,
-    /// raft's message; `None` for a replica that lost its own checkpoint.
+    /// The Raft snapshot message, or `None` if the replica requested the checkpoint because it lost its own.
     message: Option<Box<RaftMessage>>,
     stage: Stage,
     idle_ticks: u64,
@@ -73,17 +76,17 @@ struct Transfer {
 
 #[derive(Debug)]
 enum Stage {
-    /// The checkpoint thread makes the directory.
+    /// The checkpoint thread is creating the staging directory.
     Staging,
-    /// Pieces are fetched.
+    /// The files are being fetched from the sender, piece by piece.
     Fetching(Pieces),
-    /// The checkpoint thread syncs and verifies.
+    /// The checkpoint thread is syncing and verifying the staged files.
     Verifying(VerificationPacer),
-    /// raft has the snapshot: a Ready of this turn brings it, or raft has no need of it.
+    /// The snapshot was passed to raft, which either returns it in a `Ready` during this event loop turn or ignores it.
     Stepped,
 }
 
-/// Staging that a stream has left unfinished for the next one.
+/// A staging directory left incomplete by an interrupted snapshot stream, which the next stream can resume.
 #[derive(Debug)]
 struct PartialTransfer {
     staging: StagingId,
@@ -99,25 +102,25 @@ impl SnapshotReceiver {
         self.transfer.is_some()
     }
 
-    /// Whether the files of a broken stream wait for the next one.
+    /// Returns whether the files of an interrupted stream are being kept for the next stream to resume.
     pub(super) fn has_partial(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// Forgets the transfer of a replica that is taken out of service.
+    /// Drops the current transfer because the replica is being taken out of service.
     pub(super) fn abandon(&mut self) {
         self.transfer = None;
     }
 
-    /// Has the next tick request a state from a peer.
+    /// Resets the retry timer, so that the next tick requests a checkpoint from a peer.
     pub(super) fn request_state_on_next_tick(&mut self) {
         self.stateless_ticks = 0;
     }
 
-    /// A peer offers a checkpoint.
+    /// Handles a peer's offer to send a checkpoint.
     ///
     /// # Errors
-    /// If the offer proves that this replica's log is not the group's.
+    /// Fails if the offer shows that this replica's Raft log has diverged from the group's log.
     pub(super) fn handle_offer(
         &mut self,
         offer: Offer,
@@ -141,7 +144,8 @@ impl SnapshotReceiver {
             }
         }
 
-        // The log has already committed the snapshot's entry, so the leader gets its answer without any files.
+        // The snapshot's last entry is already committed in the local log, so respond to the leader without fetching
+        // any files.
         if let Some(message) = message
             && consensus.has_entry(manifest.index, manifest.term)
             && manifest.index <= consensus.commit()
@@ -156,7 +160,7 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Begins to receive the files of an offer, or goes on with them.
+    /// Starts or resumes receiving the files of an offered checkpoint.
     fn receive(
         &mut self,
         Offer { from, stream, manifest, message }: Offer,
@@ -165,17 +169,17 @@ impl SnapshotReceiver {
         cx: &mut Context<'_>,
     ) {
         let staging = manifest.staging();
-        // A second stream must not touch files that are being installed. And until a load has ended, the replica does
-        // not know which files it already has.
+        // A second stream must not modify files that are being installed. And while a load is running, the replica
+        // doesn't know which files it already has.
         if consensus.is_installing() || loads.is_running() {
             point!(OfferWhileInstalling);
             return self.end_stream(from, stream, StreamEnd::Failed, cx);
         }
 
         if let Some(old) = &mut self.transfer {
-            // While the checkpoint thread still makes the last directory, a peer that offers one checkpoint after
-            // another must not fill its queue. And complete files stay even if their sender has lost patience, because
-            // a further round builds on them.
+            // While the checkpoint thread is still creating the previous staging directory, a peer that offers one
+            // checkpoint after another must not be able to fill the thread's queue. Complete files are also kept even
+            // if their sender has timed out, because a follow-up round builds on them.
             let is_same_sender =
                 old.from == from && old.message.as_ref().map(|old| old.term) == message.as_ref().map(|new| new.term);
             let is_busy = matches!((&old.stage, is_same_sender), (Stage::Staging, _) | (Stage::Verifying(_), true));
@@ -185,7 +189,8 @@ impl SnapshotReceiver {
             }
 
             if old.staging == staging {
-                // The same files again, from the same sender or another: the transfer goes on where it is.
+                // The same files were offered again, possibly by a different sender. Continue the transfer from its
+                // current position.
                 point!(StreamContinued);
                 old.from = from;
                 old.stream = stream;
@@ -199,7 +204,7 @@ impl SnapshotReceiver {
         }
 
         point!(StreamResumed if self.partial.as_ref().is_some_and(|partial| partial.staging == staging));
-        // The checkpoint thread takes the shared files over from the unfinished directory, and removes the rest.
+        // The checkpoint thread reuses the shared files from the incomplete staging directory, and deletes the rest.
         self.partial = None;
         let job = CheckpointJob::Stage { replica: self.replica, manifest: manifest.clone() };
         cx.start_job(job);
@@ -207,7 +212,8 @@ impl SnapshotReceiver {
         self.transfer = Some(Transfer { from, stream, manifest, staging, message, stage, idle_ticks: 0, ticks: 0 });
     }
 
-    /// Staging is ready: these files are lacking.
+    /// Starts fetching files once the staging directory is ready. `missing` lists each incomplete file with the offset
+    /// to resume from.
     pub(crate) fn staged(&mut self, staging: StagingId, missing: &[(u32, u64)], cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         if matches!(transfer.stage, Stage::Staging) {
@@ -217,7 +223,7 @@ impl SnapshotReceiver {
         }
     }
 
-    /// A piece of a file has come.
+    /// Handles a piece of a checkpoint file received from the sender.
     pub(crate) fn piece_received(
         &mut self,
         from: NodeId,
@@ -242,7 +248,8 @@ impl SnapshotReceiver {
         };
         let Some((file, offset, bytes)) = pieces.begin_write() else { return };
 
-        // An empty piece means that the sender could not read its file. The pieces so far stay for the next stream.
+        // An empty piece means that the sender could not read the file. Keep the pieces received so far for the next
+        // stream.
         if bytes.is_empty() {
             point!(PieceUnreadable);
             return self.suspend_transfer(cx);
@@ -251,19 +258,20 @@ impl SnapshotReceiver {
         cx.start_job(CheckpointJob::WritePiece { replica: self.replica, staging: *staging, file, offset, bytes });
     }
 
-    /// A piece is in staging.
+    /// Records that a piece was written to the staging directory, and moves on to the next piece.
     pub(crate) fn piece_written(&mut self, staging: StagingId, file: u32, next_offset: u64, cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
         let Stage::Fetching(pieces) = &mut transfer.stage else { return };
         pieces.written(file, next_offset, bytes);
 
-        // The request leaves before the next write begins, since `request_next_piece` sends nothing during a write.
+        // Send the request before starting the next write, because `request_next_piece` sends nothing while a write is
+        // in progress.
         self.request_next_piece(cx);
         self.write_next_piece(cx);
     }
 
-    /// Requests the next piece, or has the files verified if none is lacking.
+    /// Requests the next piece, or starts verifying the files if they are all complete.
     fn request_next_piece(&mut self, cx: &mut Context<'_>) {
         let Some(transfer) = &mut self.transfer else { return };
         let Stage::Fetching(pieces) = &transfer.stage else { return };
@@ -287,7 +295,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// A job has verified so many bytes, and more are left.
+    /// Records that a job verified `bytes` bytes of the staged files without reaching their end, and continues the
+    /// verification.
     pub(crate) fn verified_part(&mut self, staging: StagingId, bytes: u64, cx: &mut Context<'_>) {
         let bytes = cx.paced_bytes(self.shard, bytes);
         if let Some(Transfer { stage: Stage::Verifying(verification), .. }) = self.transfer_at(staging) {
@@ -296,11 +305,12 @@ impl SnapshotReceiver {
         }
     }
 
-    /// The staged files are those of the manifest. raft gets the snapshot now. A replica without a state takes
-    /// the files without raft: then this returns what it must install.
+    /// Passes the snapshot to raft, now that the staged files have been verified against the manifest. If the replica
+    /// requested the checkpoint because it had no state, bypasses raft and returns the install for the caller to
+    /// perform.
     ///
     /// # Errors
-    /// If the snapshot proves that this replica's log is not the group's.
+    /// Fails if the snapshot shows that this replica's Raft log has diverged from the group's log.
     pub(super) fn verified(
         &mut self,
         staging: StagingId,
@@ -310,8 +320,8 @@ impl SnapshotReceiver {
         cx: &mut Context<'_>,
     ) -> Result<Option<Install>, Fault> {
         let Some(transfer) = self.transfer_at(staging) else { return Ok(None) };
-        // The verified files must hold the state that the offer has named, and no other snapshot may be on its way into
-        // the log.
+        // The verified files must contain the state named in the offer, and no other snapshot install may be in
+        // progress.
         let configuration = header.configurations.last().map(|(_, configuration)| configuration.clone());
         let is_expected = matches!(transfer.stage, Stage::Verifying(_))
             && !consensus.is_installing()
@@ -325,7 +335,7 @@ impl SnapshotReceiver {
             return Ok(self.take_state(configuration, phase, consensus, cx));
         };
 
-        // raft gets the configuration from the verified files, in place of the one that the sender has claimed.
+        // Give raft the configuration from the verified files instead of the one that the sender claimed.
         let (index, term) = (header.index, header.term);
         message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration }));
         let from = transfer.from;
@@ -333,7 +343,8 @@ impl SnapshotReceiver {
         let digest = transfer.manifest.digest;
         transfer.stage = Stage::Stepped;
 
-        // The log went on while the files came: an entry that was committed meanwhile may differ from the snapshot.
+        // Validate the message again. The log may have advanced during the transfer, and a newly committed entry may
+        // conflict with the snapshot.
         match validate::check_message(consensus, from, &message, cx.map) {
             MessageAction::Quarantine(reason) => {
                 self.drop_transfer(StreamEnd::Failed, cx);
@@ -345,20 +356,22 @@ impl SnapshotReceiver {
         Ok(None)
     }
 
-    /// raft had no need of the snapshot: the log went on meanwhile. That is a success for the sender.
+    /// Ends the transfer after raft ignored the snapshot because the log caught up in the meantime. Reports success to
+    /// the sender.
     pub(crate) fn snapshot_refused(&mut self, cx: &mut Context<'_>) {
         point!(SnapshotOvertaken);
         self.drop_transfer(StreamEnd::Complete, cx);
     }
 
-    /// The block with the install is synced: the sender has succeeded.
+    /// Reports success to the sender, now that the WAL block with the snapshot install is synced.
     pub(super) fn install_synced(&mut self, cx: &mut Context<'_>) {
         if let Some(transfer) = self.transfer.take() {
             self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         }
     }
 
-    /// A replica without state takes over a checkpoint that its own log goes on from.
+    /// Accepts the fetched checkpoint for a replica that has no state, and returns the install to perform. Fails the
+    /// transfer if the replica's Raft log does not continue from that checkpoint.
     fn take_state(
         &mut self,
         configuration: Configuration,
@@ -369,8 +382,8 @@ impl SnapshotReceiver {
         let transfer = self.transfer.as_ref()?;
         let (index, term) = (transfer.manifest.index, transfer.manifest.term);
 
-        // The log stays as it is, so it must go on from this state: it must hold the same entry at that index, and have
-        // handed it out.
+        // The log is left unchanged, so it must continue from this checkpoint: it must have the same entry at that
+        // index, and raft must already have handed that entry out for applying.
         let fits = matches!(phase, Phase::Stateless)
             && consensus.log().boundary().index <= index
             && index <= consensus.applicable_index()
@@ -388,7 +401,8 @@ impl SnapshotReceiver {
         Some(Install { index, term, configuration, staging, digest })
     }
 
-    /// Staging can't be made, or its files are not those of the manifest.
+    /// Fails the transfer because the staging directory could not be created, or because its files don't match the
+    /// manifest.
     pub(crate) fn stage_failed(&mut self, staging: StagingId, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.transfer_at(staging).is_some() && !consensus.is_installing() {
             point!(StagingFailed);
@@ -396,7 +410,8 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Each tick: requests again a piece that does not come, and a checkpoint if there is none.
+    /// Handles transfer timeouts, retries overdue piece requests, and requests a checkpoint from a peer if the replica
+    /// has none. Called on every tick.
     pub(super) fn tick(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_>) {
         let Some(transfer) = &mut self.transfer else {
             self.tick_partial(cx);
@@ -408,8 +423,8 @@ impl SnapshotReceiver {
             "a transfer ends when raft has refused or installed its snapshot"
         );
 
-        // A peer that sends a piece now and then must not hold the transfer for ever. But a snapshot that raft has
-        // taken can't be withdrawn: its install is on the way to the disk.
+        // A peer that trickles pieces must not keep the transfer open forever. However, a snapshot that raft has
+        // accepted can't be withdrawn, because its install is already being written to disk.
         transfer.ticks += 1;
         let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying(_)));
         if transfer.ticks > ticks_max && !matches!(transfer.stage, Stage::Stepped) {
@@ -431,7 +446,7 @@ impl SnapshotReceiver {
                     self.request_next_piece(cx);
                 }
             }
-            // The checkpoint thread is at work here: the sender must not take the silence for an end.
+            // The checkpoint thread is busy. Send a keepalive, so that the sender doesn't time out the stream.
             Stage::Staging | Stage::Verifying(_) if transfer.ticks.is_multiple_of(RESEND_TICKS) => {
                 let keep = PeerMessage::SnapshotWant {
                     shard: self.shard,
@@ -445,22 +460,23 @@ impl SnapshotReceiver {
             Stage::Staging | Stage::Verifying(_) | Stage::Stepped => {}
         }
 
-        // A verification that has paused for the rate of moves goes on here.
+        // Resume the verification if it was paused by the rate limit for replica moves.
         self.verify_next_part(cx);
     }
 
-    /// Without a state: requests one from a peer, at once and then now and again.
+    /// Requests a checkpoint from a peer if the replica has no state. The first request is sent immediately, and is
+    /// retried every `RESEND_TICKS` ticks.
     fn request_state(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_>) {
         if !matches!(phase, Phase::Stateless) {
             return;
         }
         self.stateless_ticks += 1;
         let (at_least, at_most) = (consensus.log().boundary().index, consensus.applicable_index());
-        // A new replica has no log that could go on from another's state. raft sends it a snapshot.
+        // A new replica has no log that could continue from a peer's checkpoint. raft sends it a snapshot instead.
         if self.stateless_ticks % RESEND_TICKS != 1 || at_least == LogIndex(0) {
             return;
         }
-        // Another peer each time: the last one may be without state itself, or have given its replica up.
+        // Try a different peer each time. The previous one may have no state either, or may have removed its replica.
         self.requests = self.requests.wrapping_add(1);
         let peers = consensus.other_nodes();
         if let Some(to) = peers.get(self.requests % peers.len().max(1)) {
@@ -472,11 +488,11 @@ impl SnapshotReceiver {
         self.transfer.as_mut().filter(|transfer| transfer.staging == staging)
     }
 
-    /// Ends the stream, and keeps the pieces that have come for the next one.
+    /// Aborts the stream, but keeps the pieces received so far so that the next stream can resume the transfer.
     fn suspend_transfer(&mut self, cx: &mut Context<'_>) {
         let stage = self.transfer.as_ref().map(|transfer| &transfer.stage);
-        // Only unfinished files are kept. Files that are being verified may turn out not to match the manifest, and if
-        // they do match, no stream is left to install them.
+        // Only keep incomplete files. Files that are being verified may turn out not to match the manifest, and if they
+        // do match, there is no stream left to install them.
         if !matches!(stage, Some(Stage::Staging | Stage::Fetching(_))) {
             return self.drop_transfer(StreamEnd::Failed, cx);
         }
@@ -485,7 +501,8 @@ impl SnapshotReceiver {
         self.end_stream(transfer.from, transfer.stream, StreamEnd::Failed, cx);
     }
 
-    /// Each tick: throws staging away if no stream has gone on with it for too long, or if the disk is full.
+    /// Deletes the staged files of an interrupted transfer if no stream resumed it in time, or if the disk is full.
+    /// Called on every tick.
     fn tick_partial(&mut self, cx: &mut Context<'_>) {
         let Some(partial) = &mut self.partial else { return };
         partial.ticks += 1;

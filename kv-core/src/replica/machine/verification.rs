@@ -1,40 +1,46 @@
-//! The pace at which received files are verified: a new replica reads them at a multiple of the rate of moves, and a
-//! voter at once. The files of a shard that is being written arrive faster than that rate, and are read faster in
-//! proportion.
+//! Rate-limits the verification of received checkpoint files. A new replica reads them at a multiple of the rate limit
+//! for replica moves, and a voter reads them without a limit. If the shard is being written to, its files arrive faster
+//! than the move rate, and are verified proportionally faster.
 
 use crate::{model::types::ShardId, turn::Context};
 
-/// Most bytes of one job. The pieces of other streams wait for so long.
+/// Maximum number of bytes that one verification job reads. Piece writes for other snapshot streams have to wait while
+/// a job runs.
 const JOB_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
-/// That multiple. The sender waits meanwhile, and the next round grows by all that is written.
+/// The verification rate, as a multiple of the transfer rate. The sender waits during verification, and everything
+/// written to the shard in that time adds to the next snapshot round.
 const RATE_FACTOR: u64 = 4;
 
-/// The first piece waits for no rate, so the pace of the files is taken over at least so many ticks.
+/// Minimum number of ticks over which a snapshot's arrival rate is averaged. The first piece is not rate-limited, so a
+/// shorter period would overestimate the rate.
 const ARRIVAL_TICKS_MIN: u64 = 20;
 
 #[derive(Debug)]
 pub(super) struct VerificationPacer {
-    /// Bytes that were read and that no tick has paid for yet.
+    /// Number of verified bytes that the per-tick allowance has not covered yet.
     debt_bytes: u64,
     is_running: bool,
-    /// The bytes that arrived in a tick, on average.
+    /// Average number of bytes received per tick during the transfer.
     arrival_bytes: u64,
 }
 
 impl VerificationPacer {
-    /// For files of which so many bytes have arrived in so many ticks.
+    /// Creates a pacer for a transfer that received `bytes` bytes in `ticks` ticks.
     pub(super) fn new(bytes: u64, ticks: u64) -> Self {
         Self { debt_bytes: 0, is_running: false, arrival_bytes: bytes / ticks.max(ARRIVAL_TICKS_MIN) }
     }
 
-    /// The bytes of the next job, if one may begin now in a stream of so many ticks.
+    /// Starts a verification job and returns its byte limit, or returns `None` if a job is already running or the rate
+    /// limit is reached. `ticks` is the age of the snapshot stream.
     pub(super) fn begin_job(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_>) -> Option<u64> {
         let move_bytes = cx.settings.move_bytes_per_tick();
         let allowed = self.bytes_per_tick(move_bytes);
-        // Only a replica that a move adds is paced. A voter that needs a snapshot is missing from its group's majority.
+        // Only throttle a replica that is being added by a move. A voter that needs a snapshot can't contribute to its
+        // group's quorum until it has one.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(cx.node).is_none());
-        // No later stream resumes a verification, so a low rate must not make it outlast its own.
+        // A later stream can't resume a verification, so a low rate limit must not make the verification run past the
+        // stream's timeout.
         let is_paced = is_new && move_bytes > 0 && ticks < cx.settings.stream_ticks(true) / 2;
         let bytes = if is_paced { allowed.saturating_sub(self.debt_bytes) } else { u64::MAX };
         point!(VerificationWaitedForTheRate if bytes == 0);

@@ -1,5 +1,5 @@
-//! Answers: to writes whose entry is applied, to reads whose index is, and to requests that wait for a write to become
-//! durable.
+//! Sends responses: to writes once their entry is applied, to reads once their read index is applied, and to requests
+//! that wait for a write to become durable.
 
 use super::{
     Requests,
@@ -37,10 +37,11 @@ use crate::{
 };
 
 impl Requests {
-    /// Answers the writes of an entry that was just applied, also if the key index fails on the way.
+    /// Responds to the writes in an entry that was just applied. All of them get a response, even if the key index
+    /// fails partway through.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index fails.
     pub(crate) fn answer_applied(
         &mut self,
         applied: Applied,
@@ -55,7 +56,7 @@ impl Requests {
 
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
-            // Another leader's entry is committed at this index. That proves that the proposed one never will be.
+            // Another leader's entry was committed at this index, so the proposed entry can never commit.
             for request in proposed.waiting.iter().filter_map(CommandWaiter::unanswered) {
                 let error = Error::not_applied(ErrorKind::NotLeader, "another leader's entry was decided in its place");
                 let (row, leader) = hint(consensus, cx);
@@ -71,7 +72,7 @@ impl Requests {
         let token = Token { shard: self.shard, term, index };
         let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
 
-        // A failed lookup must not end the loop: the entry is applied, so each of its writes still gets its answer.
+        // A failed lookup must not exit the loop. The entry is applied, so each of its writes still needs a response.
         let mut looked_up = Ok(());
         for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
@@ -83,7 +84,7 @@ impl Requests {
                         .inspect(|state| self.blocked.record_blocked_writer(command, &outcome, state, cx.steady));
                     Ok(None)
                 }
-                // The write has met a lock and changed nothing. It waits, and is proposed again when the lock is gone.
+                // The write hit a lock and had no effect. It waits, and is proposed again when the lock is released.
                 CommandOutcome::Locked => {
                     machine
                         .state()
@@ -115,11 +116,11 @@ impl Requests {
         looked_up
     }
 
-    /// For a write that requested the previous entry and met a conflict at this revision: the entry, if the key still
-    /// holds it.
+    /// Returns the key's current entry for a write that failed its condition and requested the previous entry, provided
+    /// that the key is still at revision `current`.
     ///
-    /// Invariant: the entry is read when the answer is made. No session remembers it and no digest knows of it, so that
-    /// replicas of different builds agree.
+    /// Invariant: the entry is read when the response is built. It is neither stored in the session nor included in the
+    /// digest, so that replicas running different builds agree.
     fn conflicting_entry(
         &self,
         command: &Command,
@@ -138,10 +139,11 @@ impl Requests {
         Ok(entry)
     }
 
-    /// Answers the reads for which the state is new enough, and the waits for durability that have ended.
+    /// Responds to the reads for which the state is now fresh enough, and to the durability waits whose outcome is
+    /// known.
     ///
     /// # Errors
-    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    /// Fails if the key index fails. The remaining reads are served after the state is reloaded.
     pub(crate) fn answer_waiting(
         &mut self,
         consensus: &Consensus,
@@ -152,7 +154,7 @@ impl Requests {
         if !self.cold.fetched.is_empty() {
             self.answer_fetched(state, consensus, machine, cx)?;
         }
-        // Most passes are for writes, and have neither.
+        // Most passes only handle writes, so both queues are usually empty.
         if !self.reads.confirmed.is_empty() || !self.reads.follower.waiting.is_empty() {
             self.answer_confirmed(state, consensus, machine, cx)?;
         }
@@ -162,7 +164,8 @@ impl Requests {
         if self.topic_waits.is_idle() { Ok(()) } else { self.topic_waits.answer(consensus, machine, cx) }
     }
 
-    /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.
+    /// Completes a follower's ReadIndex probe if the state has applied the probe's index, and records the time as of
+    /// which the state is now known to be current.
     pub(crate) fn settle_probe(&mut self, machine: &Machine) {
         if let Some(as_of) = machine.applied().and_then(|applied| self.reads.follower.settle_probe(applied)) {
             self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(as_of));
@@ -179,8 +182,8 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let mut looked_up = Ok(());
         for get in std::mem::take(&mut self.cold.fetched) {
-            // The state may have been lost during the fetch, and loaded again at an older index. A bounded read may
-            // also have grown too old meanwhile, and needs a new proof then.
+            // The state may have been lost during the fetch and reloaded at an older index. A bounded-staleness read
+            // may also have exceeded its bound in the meantime, and then needs a new confirmation.
             if get.index > state.applied().0 || looked_up.is_err() {
                 self.cold.fetched.push(get);
             } else if let Some(age_micros) = age_after_fetch(&get.read, get.as_of, cx.now) {
@@ -193,11 +196,11 @@ impl Requests {
         looked_up
     }
 
-    /// Lets a get wait for the fetch of its record.
+    /// Starts fetching the record for a get that missed the cache, and parks the get until the fetch completes.
     #[cold]
     fn wait_for_fetch(&mut self, mut get: ColdGet, miss: CacheMiss, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(GetWaitedForAFetch);
-        // Otherwise one turn could take on any number of large answers.
+        // Charge the response size now. Otherwise a single turn could accept any number of reads with large responses.
         cx.budget.take_answer_bytes(miss.record_bytes);
         if let Some(number) = begin_fetch(&mut get.read, miss.lookup, consensus, cx) {
             self.cold.fetching.insert(number, get);
@@ -214,13 +217,13 @@ impl Requests {
         let applied = state.applied().0;
         let mut failed = Ok(());
         for confirmed in std::mem::take(&mut self.reads.confirmed) {
-            // After a failure of the key index the remaining reads stay queued, for the state that is loaded next.
+            // After a key index failure, the remaining reads stay queued until the state is reloaded.
             if confirmed.index > applied || failed.is_err() {
                 self.reads.confirmed.push(confirmed);
                 continue;
             }
 
-            // The proof serves later bounded reads too.
+            // Later bounded-staleness reads can reuse this confirmation.
             self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(confirmed.as_of));
             match &confirmed.waiter {
                 Waiter::Probe { from, probe } => {
@@ -243,7 +246,7 @@ impl Requests {
             }
         }
 
-        // A follower's bounded reads wait until a probe has shown the state to be recent enough.
+        // On a follower, bounded-staleness reads wait until a probe confirms that the state is fresh enough.
         let is_probing = self.reads.is_probing();
         for read in std::mem::take(&mut self.reads.follower.waiting) {
             debug_assert_ne!(read.consistency, Consistency::Linearizable, "only a leader takes linearizable reads");
@@ -274,8 +277,8 @@ impl Requests {
         failed
     }
 
-    /// The state's age, if a read of this consistency may be answered from it now. The age itself is `None` if it is
-    /// not known.
+    /// Returns the state's staleness in microseconds if a read with consistency `wanted` can be served immediately, and
+    /// `None` otherwise. Returns `Some(None)` if the read can be served but the staleness is unknown.
     pub(super) fn age_if_fresh(&self, wanted: Consistency, cx: &Context<'_>) -> Option<Option<u64>> {
         let age = self.reads.fresh_as_of.map(|since| cx.now.micros_since(since));
         match wanted {
@@ -285,7 +288,7 @@ impl Requests {
         }
     }
 
-    /// Answers a read from the state as it is, unless it must wait for a lock or a fetch.
+    /// Serves a read from the current state, unless the read has to wait for a transaction lock or a disk fetch.
     pub(super) fn answer_read(
         &mut self,
         read: &Read,
@@ -298,7 +301,7 @@ impl Requests {
             cx.reply(read.request, Err(not_serving(machine)));
             return Ok(());
         };
-        // The read may have come while the state was being loaded, or lagged.
+        // The read may have been admitted while the state was still loading or lagging, so check again.
         if let Err(error) = check_readable(machine) {
             cx.reply(read.request, Err(error));
             return Ok(());
@@ -309,10 +312,12 @@ impl Requests {
         self.answer_from(state, read, age_micros, consensus, machine, cx)
     }
 
-    /// Arc and epoch are checked here, against the replicated state.
+    /// Serves a read from `state`, after validating the shard's arc (hash range) and epoch against that replicated
+    /// state.
     ///
-    /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
-    /// Small requests may read large values, and nothing can be counted against a client before its answer is made.
+    /// Invariant: each event loop turn reads a bounded number of bytes for responses. Beyond that, reads are rejected
+    /// as overloaded. The limit is needed because a small request can read a large value, and a client can't be charged
+    /// for a response before it is built.
     #[inline]
     fn answer_from(
         &mut self,
@@ -332,7 +337,7 @@ impl Requests {
 
         let as_of = |now: Time| age_micros.map(|age| now.minus_micros(age));
 
-        // Scans and watches can be expensive, so they queue for the turn's budget.
+        // Scans and watches can be expensive, so they are queued and share the turn's scan budget.
         let Target::Key(key, kind) = &read.target else {
             self.ranges.queue_confirmed(read.clone(), state.applied().0, as_of(cx.now));
             return Ok(());
@@ -342,8 +347,9 @@ impl Requests {
             Err(error) => Err(error),
             Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
             Ok(()) => {
-                // A miss normally becomes a fetch, so that the loop does not wait for the disk. A read that keeps
-                // missing may wait, or a cache that keeps losing its record would hold it up for ever.
+                // A cache miss normally starts an asynchronous fetch, so that the event loop doesn't block on the disk.
+                // A read that misses repeatedly is allowed to block, because otherwise it could starve if its record
+                // keeps being evicted.
                 let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_read_wait();
                 let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree.caching(), key));
                 let stored = match found? {
@@ -358,14 +364,15 @@ impl Requests {
                 let ttl_millis = stored
                     .as_ref()
                     .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(machine.time(cx))));
-                // A key that is due exists until an entry of the log expires it, so that all replicas agree.
+                // A key whose TTL has run out still exists until a log entry expires it, so that all replicas agree.
                 let entry = stored.map(|stored| stored.entry);
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 cx.budget.take_answer_bytes(bytes);
 
                 Ok(match (kind, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
                     (KeyRead::Ttl, _) => Answer::GotTtl { entry, ttl_millis },
-                    // The entry is from before the lock's write. A stale read can't know since when that is committed.
+                    // The entry predates the lock's write. A stale read can't determine how long ago that write was
+                    // committed, so it reports no age.
                     (KeyRead::Entry, Some(lock)) => Answer::Got {
                         entry,
                         revision: Revision(lock.revision.0.saturating_sub(1)),
@@ -379,7 +386,8 @@ impl Requests {
         Ok(())
     }
 
-    /// Answers the waits for durability whose write is committed or lost.
+    /// Responds to the durability waits whose write is no longer undecided, for example because it was committed or
+    /// lost.
     pub(super) fn answer_durable_waits(&mut self, state: &ShardState, cx: &mut Context<'_>) {
         self.durable_waits.retain(|wait| {
             let result = match tagged_durability(state.header(), *cx.cluster, wait.token) {
@@ -396,16 +404,16 @@ impl Requests {
         });
     }
 
-    /// Whether requests wait for locks that are gone.
+    /// Returns whether any request is waiting for a transaction lock that has since been released.
     #[inline]
     pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
         self.blocked.has_released_locks(machine)
     }
 
-    /// Answers the reads whose locks are gone, and queues such writes again.
+    /// Serves the reads and requeues the writes that were waiting for transaction locks that have since been released.
     ///
     /// # Errors
-    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    /// Fails if the key index fails. The remaining reads are served after the state is reloaded.
     pub(crate) fn unblock(
         &mut self,
         consensus: &Consensus,
@@ -418,14 +426,15 @@ impl Requests {
             let (reads, writes) = self.blocked.take(lock);
             writes.into_iter().for_each(|queued| self.proposals.queue(queued));
             for blocked in reads {
-                // A read of a range may meet several older locks, one after the other. After a failure of the key index
-                // the remaining reads go back too, for the state that is loaded next.
+                // A range read may have to wait for several older locks in turn. After a key index failure, the
+                // remaining reads are also requeued until the state is reloaded.
                 if let Some(lock) = blocked.next_lock(state).or(answered.is_err().then_some(lock)) {
                     self.blocked.requeue_read(blocked, lock, state);
                     continue;
                 }
 
-                // A bounded read has aged while it waited, and may need a new proof.
+                // A bounded-staleness read may have exceeded its bound while waiting, and then needs a new
+                // confirmation.
                 let age_micros = blocked.age_micros(cx.now);
                 if age_micros.is_none() {
                     self.reads.needs_reconfirmation.push(blocked.read);
@@ -441,10 +450,10 @@ impl Requests {
         answered
     }
 
-    /// Answers reads of ranges, as far as the turn's budget allows.
+    /// Serves queued range reads (scans and watches) until this event loop turn's budget runs out.
     ///
     /// # Errors
-    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    /// Fails if the key index fails. The remaining reads are served after the state is reloaded.
     #[inline]
     pub(crate) fn answer_ranges(
         &mut self,
@@ -455,13 +464,13 @@ impl Requests {
         self.ranges.answer(&mut self.reads, consensus, machine, cx)
     }
 
-    /// Whether reads of ranges wait only for their turn.
+    /// Returns whether any range read is ready to be served, and is only waiting for scan budget.
     pub(crate) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
         self.ranges.has_ranges_to_read(machine)
     }
 }
 
-/// The refusal once a turn has read as many bytes of values as it may.
+/// Returns the overload error for a request that arrives after the event loop turn has exhausted its response budget.
 pub(super) fn too_many_answers() -> Error {
     Error::overloaded(
         "more was asked for at once than the node may hold; ask again a little later",
@@ -501,7 +510,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
         CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
 
-        // Whether an earlier sending of the write took effect is not known here; this one did not.
+        // This attempt had no effect, but it is unknown whether an earlier attempt of the same write did.
         CommandOutcome::SessionExpired => Err(Error::not_applied(
             ErrorKind::SessionExpired,
             "the session is no longer known: an earlier sending of the write may have taken effect, this one did not",
@@ -524,8 +533,9 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
     }
 }
 
-/// The age to tell for a state that was current so long ago, if it is fresh enough. A linearizable read is as of its
-/// call, however long its proof took.
+/// Returns the staleness to report for a state that was current `age_micros` ago, or `None` if that is too stale for
+/// `wanted`. A linearizable read always reports 0, because it is current as of its invocation, however long the
+/// leadership confirmation took.
 fn age_if_within(wanted: Consistency, age_micros: u64) -> Option<u64> {
     match wanted {
         Consistency::Linearizable => Some(0),

@@ -1,4 +1,5 @@
-//! Admission for backups and restores. While a restore runs, a shard takes its puts, and nothing from clients.
+//! Request admission for backups and restores. During a restore, a shard accepts the restore's puts and rejects client
+//! requests.
 
 use super::{
     Requests,
@@ -22,19 +23,20 @@ const RESTORING: &str =
 pub(super) const RESTORE_OVER: &str =
     "another `kv restore` has ended this restore, or a recovery has; `kv restore --cancel` opens all shards";
 
-/// Refuses a client's write while a restore runs. A state that lags refuses it when it applies it.
+/// Rejects a client write if a restore is in progress. If the state lags and doesn't reflect the restore yet, the write
+/// is rejected when it is applied instead.
 #[inline]
 pub(crate) fn check_open(machine: &Machine) -> Result<(), Error> {
     if machine.state().is_some_and(|state| state.header().is_closed()) { Err(closed()) } else { Ok(()) }
 }
 
-/// Refuses a read while a restore writes.
+/// Rejects a read while a restore is writing to the shard.
 #[inline]
 pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
     if machine.state().is_some_and(|state| state.header().notes.restore.hides_keys()) { Err(closed()) } else { Ok(()) }
 }
 
-/// Refuses an operation on keys that a restore keeps out.
+/// Rejects a client's key operation if a restore in progress blocks it.
 #[inline]
 pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Result<(), Error> {
     use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
@@ -52,18 +54,20 @@ pub(super) fn closed() -> Error {
 }
 
 impl Requests {
-    /// Checks that this replica may take part in a cut.
+    /// Checks that this replica can take part in a backup cut: it must be the leader, and no restore may be in
+    /// progress.
     pub(crate) fn check_backup(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         check_open(machine).map_err(|_| Error::invalid(RESTORING))
     }
 
-    /// Whether a mark or a split waits to be proposed or applied.
+    /// Returns whether a checkpoint mark or a split is waiting to be proposed or applied.
     pub(crate) fn has_mark(&self) -> bool {
         self.proposals.has_mark() || self.proposals.has_split()
     }
 
-    /// Queues a note, or the puts of a restore.
+    /// Queues a command that records a backup's completion or a restore's progress, or that writes a batch of restored
+    /// keys.
     #[cold]
     pub(super) fn queue_backup(
         &mut self,

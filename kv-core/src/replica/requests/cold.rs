@@ -1,7 +1,8 @@
-//! Reads whose lookup has missed, and that wait for its [fetch](crate::turn::fetch).
+//! Reads that missed the cache and are waiting for a disk [fetch](crate::turn::fetch).
 //!
-//! Such a read keeps its proof: a later state is at least as new, whoever leads by then. It passes the locks that are
-//! given meanwhile, as in [`super::blocked`]. Only its age grows, so a bounded read may need a new proof.
+//! A waiting read's leadership confirmation stays valid, because a later state is at least as new, whichever replica is
+//! the leader by then. The read ignores locks granted in the meantime, as in [`super::blocked`]. Only its staleness
+//! grows, so a bounded-staleness read may need a new confirmation.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::{
     },
 };
 
-/// The gets of one replica that have missed.
+/// The gets of one replica that missed the cache and need a disk fetch.
 #[derive(Debug, Default)]
 pub(super) struct ColdGets {
     pub(super) fetching: BTreeMap<FetchNumber, ColdGet>,
@@ -27,9 +28,10 @@ pub(super) struct ColdGets {
 #[derive(Debug)]
 pub(super) struct ColdGet {
     pub(super) read: Read,
-    /// The state must have applied this index. It may be lost and loaded again while the read waits.
+    /// The log index that the state must have applied before the read is served. The state may be lost and reloaded at
+    /// an older index while the read waits.
     pub(super) index: LogIndex,
-    /// The time at which the state at that index was current, if that is known.
+    /// The time as of which the state at `index` was current, if known.
     pub(super) as_of: Option<Time>,
 }
 
@@ -38,7 +40,7 @@ impl ColdGets {
         self.fetching.len() + self.fetched.len()
     }
 
-    /// Keeps only the reads for which `keep` says so.
+    /// Retains only the reads for which `keep` returns true.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.fetching.retain(|_, get| keep(&get.read));
         self.fetched.retain(|get| keep(&get.read));
@@ -52,7 +54,8 @@ impl ColdGets {
     }
 }
 
-/// Begins the fetch for a read that has missed. `None` if too many are under way: the read is refused then.
+/// Starts a disk fetch for a read that missed the cache. If too many fetches are in flight, rejects the read and
+/// returns `None`.
 pub(super) fn begin_fetch(
     read: &mut Read,
     lookup: Lookup,
@@ -68,7 +71,8 @@ pub(super) fn begin_fetch(
     Some(number)
 }
 
-/// The age to answer with, which may be unknown; `None` if the read has waited for longer than its bound allows.
+/// Returns the staleness to report for a read that waited for a disk fetch, or `None` if the read now exceeds its
+/// staleness bound. Returns `Some(None)` if the read can be served but its staleness is unknown.
 pub(super) fn age_after_fetch(read: &Read, as_of: Option<Time>, now: Time) -> Option<Option<u64>> {
     let age = as_of.map(|since| now.micros_since(since));
     match read.consistency {

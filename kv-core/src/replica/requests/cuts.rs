@@ -1,4 +1,4 @@
-//! Cuts and snapshots reach a leader's queues through these calls.
+//! The operations on a leader's request queues that consistent cuts and read snapshots need.
 
 use super::{
     ConfirmationId, Requests,
@@ -14,7 +14,8 @@ use crate::{
     turn::{Context, settings::Settings},
 };
 
-/// Checks that the replica leads an open shard, which has this position if one is given.
+/// Checks that the replica is the leader, that no restore has closed the shard, and that the shard owns the hash ring
+/// `position`, if one is given.
 pub(crate) fn check_snapshot(
     position: Option<Position>,
     consensus: &Consensus,
@@ -33,18 +34,20 @@ pub(crate) fn check_snapshot(
 }
 
 impl Requests {
-    /// From now on this leader answers no linearizable read before it has applied this index.
+    /// Makes all future linearizable reads on this leader wait until `index` is applied.
     pub(crate) fn make_reads_wait_for(&mut self, index: LogIndex) {
         self.proposals.acknowledge_up_to(index);
     }
 
-    /// Whether so much is queued that further waiting could make the shard refuse writes.
+    /// Returns whether so many commands are queued that holding them back any longer could make the shard reject
+    /// writes.
     pub(crate) fn has_long_queue(&self, settings: &Settings) -> bool {
         self.proposals.has_many_queued_bytes(settings)
             || (self.proposals.has_queued() && self.len() >= settings.waiting_requests_max / 2)
     }
 
-    /// Proposes a mark ahead of the queued commands. Returns its index, unless the log takes no entry now.
+    /// Proposes a checkpoint mark ahead of the queued commands. Returns its log index, or `None` if raft can't accept a
+    /// proposal right now.
     pub(crate) fn propose_mark(
         &mut self,
         consensus: &mut Consensus,
@@ -54,12 +57,14 @@ impl Requests {
         self.proposals.propose_mark(consensus, machine, cx)
     }
 
-    /// Has the next round prove that this replica still leads.
+    /// Requests a leadership confirmation from the next ReadIndex round, and returns an id to poll with
+    /// `is_leadership_confirmed`.
     pub(crate) fn request_confirmation(&mut self) -> ConfirmationId {
         self.reads.request_confirmation()
     }
 
-    /// Whether that round or a later one has ended, and the state has applied its index.
+    /// Returns whether the ReadIndex round for `confirmation`, or a later round, has completed and its read index is
+    /// applied.
     pub(crate) fn is_leadership_confirmed(&self, confirmation: ConfirmationId, machine: &Machine) -> bool {
         let (given, index) = self.reads.last_confirmed;
         given >= confirmation && machine.applied() >= Some(index)

@@ -1,17 +1,18 @@
-//! The requests that wait for one replica: writes until their entry is applied, reads until the state is proven to be
-//! new enough. Each gets exactly one answer.
+//! The pending requests of one replica. Writes wait until their entry is applied, and reads wait until the state is
+//! confirmed to be fresh enough. Every request receives exactly one response.
 //!
-//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of six queues:
+//! [`admission`] either rejects a request immediately, with one of the errors in [`refusals`], or adds it to one of six
+//! queues:
 //!
-//! - [`proposals`]: commands on their way into the log.
-//! - [`reads`]: reads that wait for the proof that the state is new enough.
-//! - [`ranges`]: scans and watches, which share a budget in each turn.
-//! - [`blocked`]: reads and writes that wait for the lock of a transaction over shards.
-//! - [`cold`]: gets that wait for the disk.
-//! - [`topic_waits`]: consumers and subscribers that wait for messages.
+//! - [`proposals`]: commands that are waiting to be proposed or applied.
+//! - [`reads`]: reads that are waiting for confirmation that the state is fresh enough.
+//! - [`ranges`]: scans and watches, which share a budget in each event loop turn.
+//! - [`blocked`]: reads and writes that are waiting for a lock held by a cross-shard transaction.
+//! - [`cold`]: gets that are waiting for a disk fetch.
+//! - [`topic_waits`]: consumers and subscribers that are waiting for messages.
 //!
-//! [`answers`] takes requests out of them when the state has moved on. This file has what concerns all queues: ticks,
-//! deadlines, and the loss of the leadership or of the state.
+//! [`answers`] removes requests from the queues and responds to them as the state advances. This file handles what
+//! affects all queues: ticks, deadlines, and the loss of leadership or of the state.
 
 mod admission;
 mod answers;
@@ -53,11 +54,12 @@ use crate::{
     },
 };
 
-/// An empty queue keeps room for a multiple of so many requests, and for no more than the second number.
+/// When a request queue is drained, its new capacity is the last batch's length rounded up to a multiple of this value,
+/// and capped at `BATCH_CAPACITY_MAX`.
 const BATCH_CAPACITY_STEP: usize = 4;
 const BATCH_CAPACITY_MAX: usize = 32;
 
-/// The requests that wait for one replica.
+/// All pending requests of one replica.
 pub(crate) struct Requests {
     shard: ShardId,
     replica: ReplicaId,
@@ -67,7 +69,7 @@ pub(crate) struct Requests {
     blocked: BlockedRequests,
     cold: ColdGets,
     topic_waits: TopicWaits,
-    /// Requests that ask whether a write became durable.
+    /// Requests that are waiting to find out whether an async write became durable.
     durable_waits: Vec<DurableWait>,
 }
 
@@ -92,13 +94,14 @@ impl Requests {
         }
     }
 
-    /// How many requests wait, but for scans, watches and topics. Unless they wait for a lock, those have a bound of their own,
-    /// so that they keep no write out.
+    /// Returns the number of pending requests, excluding scans, watches and topic waits. Those have separate limits so
+    /// that they can't crowd out writes, and are only included here while they wait for a lock or a leadership
+    /// confirmation.
     pub(crate) fn len(&self) -> usize {
         self.proposals.len() + self.reads.len() + self.blocked.len() + self.cold.len() + self.durable_waits.len()
     }
 
-    /// Whether no request waits, and no round and no probe is under way.
+    /// Returns whether no request is pending and no ReadIndex round or probe is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.proposals.len() == 0
             && self.reads.is_idle()
@@ -109,19 +112,19 @@ impl Requests {
             && self.topic_waits.is_idle()
     }
 
-    /// Whether writes that were acknowledged early are still uncommitted.
+    /// Returns whether any async write has been acknowledged but not yet committed.
     pub(crate) fn has_uncommitted_async(&self) -> bool {
         self.proposals.has_uncommitted_async()
     }
 
-    /// Counts ticks that passed while no request waited.
+    /// Advances the timers by ticks that passed while no request was pending.
     pub(crate) fn advance_ticks(&mut self, ticks: u64) {
         self.reads.advance_ticks(ticks);
         self.ranges.watches.advance_ticks(ticks);
     }
 
-    /// One tick of the logical clock: requests whose deadline has passed are answered, and rounds and probes without an
-    /// answer are resent.
+    /// Advances the logical clock by one tick. Fails requests whose deadline has passed, and resends ReadIndex rounds
+    /// and probes that got no response.
     pub(crate) fn tick(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_>) {
         self.expire(cx);
         if !self.topic_waits.is_idle() {
@@ -130,25 +133,25 @@ impl Requests {
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
         self.ranges.tick(self.reads.fresh_as_of, consensus, machine, cx);
         self.reads.follower.tick(cx.settings.election_ticks);
-        // A replica that has just started probes once, to learn when it has caught up.
+        // A replica that just started probes the leader once, so that it can detect when it has caught up.
         if self.needs_probe(cx.now) || (consensus.needs_current_index() && machine.state().is_some()) {
             self.probe(consensus, cx);
         }
     }
 
-    /// Role, term or leader have changed. Reads need a new proof; writes of a leader that was deposed have an unknown
-    /// outcome.
+    /// Handles a change of role, term or leader. Reads with an unfinished confirmation need a new one, and the writes
+    /// proposed by a deposed leader fail with an unknown outcome.
     pub(crate) fn role_changed(&mut self, change: RoleChange, consensus: &Consensus, cx: &mut Context<'_>) {
         self.ranges.watches.is_announced = false;
         if change.is_new_role_or_term {
-            // A round proves a leadership only in its own term, so the reads in it wait for a new one.
+            // A ReadIndex round only confirms leadership in its own term, so its reads must wait for a new round.
             self.reads.reset_rounds();
             if change.led_before {
                 self.abandon_proposals(consensus, cx);
             }
         }
         if change.leads {
-            // The new leader has nobody to probe: it proves itself.
+            // The new leader no longer probes another replica. It confirms these reads with its own ReadIndex round.
             let waiting = std::mem::take(&mut self.reads.follower.waiting);
             point!(ReadMovedToTheLeader if !waiting.is_empty());
             self.reads.waiting.extend(waiting.into_iter().map(Waiter::Read));
@@ -159,7 +162,7 @@ impl Requests {
     }
 
     fn reject_leader_requests(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        // These commands are in no log, or have met a lock and done nothing. So they can be refused as not applied.
+        // These commands were never proposed, or hit a lock and had no effect, so they can be rejected as not applied.
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =
             queued.into_iter().filter_map(|queued| queued.waiting.unanswered()).collect();
@@ -171,7 +174,7 @@ impl Requests {
         for waiter in std::mem::take(&mut self.reads.waiting) {
             match waiter {
                 Waiter::Read(read) if read.consistency == Consistency::Linearizable => requests.push(read.request),
-                // A read of bounded age goes on at a replica that does not lead.
+                // A follower can still serve a bounded-staleness read.
                 Waiter::Read(read) => {
                     point!(ReadMovedToAFollower);
                     self.reads.follower.waiting.push(read);
@@ -187,13 +190,15 @@ impl Requests {
         }
     }
 
-    /// Answers all requests that wait for the state, which may not come soon or is not to be shown.
+    /// Fails all requests that are waiting for the state, because the state may be unavailable for a long time or must
+    /// not be exposed.
     ///
-    /// Invariant: requests are answered at once when the state must come from a peer, or is in dispute. Commands that
-    /// were never proposed are answered as not applied, proposed ones as unknown. The totals of proposed commands
-    /// stay: they may still be committed, and reads must wait for those that were acknowledged.
+    /// Invariant: requests fail immediately when the state has to be fetched from a peer or is disputed. Commands that
+    /// were never proposed fail as not applied, and proposed commands fail with an unknown outcome. The running totals
+    /// of proposed commands are kept, because those commands may still commit, and reads must wait for any that were
+    /// acknowledged.
     pub(crate) fn refuse_all(&mut self, machine: &Machine, cx: &mut Context<'_>) {
-        // These requests have changed nothing, so they are refused as not applied. The node's own commands stay queued.
+        // These requests had no effect, so reject them as not applied. The node's internal commands stay queued.
         let mut in_vain: Vec<RequestId> = self.topic_waits.take_all().collect();
         self.proposals.retain_queued(|queued| {
             in_vain.extend(queued.waiting.unanswered());
@@ -212,7 +217,7 @@ impl Requests {
             cx.reply(request, Err(not_serving(machine)));
         }
 
-        // A write that was proposed may still be committed, so its outcome is unknown.
+        // A proposed write may still commit, so its outcome is unknown.
         let mut unknown = self.proposals.end_waits();
         unknown.extend(std::mem::take(&mut self.durable_waits).into_iter().map(|wait| wait.request));
         for request in unknown {
@@ -221,7 +226,7 @@ impl Requests {
         debug_assert_eq!(self.ranges.len() + self.blocked.len(), 0, "no client waits for a state that may not come");
     }
 
-    /// The fetch for a read has ended. The read may be gone.
+    /// Resumes the read that was waiting for the given disk fetch. Does nothing if that read is no longer pending.
     pub(crate) fn fetched(&mut self, number: FetchNumber) {
         match self.cold.fetching.remove(&number) {
             Some(get) => self.cold.fetched.push(get),
@@ -230,17 +235,18 @@ impl Requests {
         }
     }
 
-    /// The state is lost. The next one may be older, so the age that was proven is forgotten.
+    /// Clears the state's confirmed freshness after the state was lost, because its replacement may be older.
     pub(crate) fn state_lost(&mut self) {
         self.reads.fresh_as_of = None;
     }
 
-    /// Whether the state was once proven to be current.
+    /// Returns whether the replica's state has at some point been confirmed to be up to date.
     pub(crate) fn was_confirmed_current(&self) -> bool {
         self.reads.fresh_as_of.is_some()
     }
 
-    /// The node's clock went back by so much. Deadlines go with it, and the age of the state is not known any more.
+    /// Handles the node's clock jumping backwards by `micros`. Shifts all deadlines by the same amount, and marks the
+    /// state's staleness as unknown.
     pub(crate) fn clock_went_back(&mut self, micros: u64) {
         self.proposals.clock_went_back(micros);
         self.reads.clock_went_back(micros);
@@ -252,7 +258,8 @@ impl Requests {
         }
     }
 
-    /// Keeps only the reads of clients for which `keep` says so, and the quiet watches.
+    /// Retains only the client reads for which `keep` returns true. Quiet watches, which are parked until a key
+    /// changes, are always retained.
     fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.ranges.retain(&mut keep);
         self.blocked.retain_reads(&mut keep);
@@ -260,7 +267,7 @@ impl Requests {
         self.reads.retain(keep);
     }
 
-    /// Answers requests whose deadline has passed.
+    /// Fails the requests whose deadline has passed with a timeout error.
     fn expire(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         let mut timed_out: Vec<(RequestId, Outcome)> = Vec::new();
@@ -276,10 +283,10 @@ impl Requests {
                 point!(WriteExpiredInItsQueue if queued.waiting.deadline <= now);
                 keep(queued.waiting.deadline, request, Outcome::NotApplied)
             }
-            // The node's own command has no caller to answer. The node queues it again if it is lost.
+            // An internal command has no client to respond to. The node queues it again if it is lost.
             None => true,
         });
-        // A proposed write may still be committed, so its outcome is unknown.
+        // A proposed write may still commit, so its outcome is unknown.
         for waiting in self.proposals.waiting_mut() {
             if !waiting.answered && !keep(waiting.deadline, waiting.request, Outcome::Unknown) {
                 point!(WriteExpiredUndecided);
@@ -301,17 +308,17 @@ impl Requests {
         }
     }
 
-    /// The state was loaded at an index that this replica has not applied: the outcomes of the commands up to there
-    /// will never be known here.
+    /// Fails the proposed commands up to `index` with an unknown outcome, after the state was loaded from a checkpoint
+    /// at that index. This replica won't apply those entries itself, so it will never have their outcomes.
     pub(crate) fn state_loaded(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         self.proposals.abandon_up_to(index, cx);
     }
 }
 
-/// What a turn sends to the log and to other replicas, and their answers.
+/// Raft proposals, ReadIndex rounds and probes, and the responses to them.
 impl Requests {
-    /// Proposes the commands that were queued, unless they are held, and seeks a proof for the reads that wait: a round
-    /// at the leader, a probe elsewhere.
+    /// Proposes the queued commands unless `is_held` is set, and requests confirmation for the waiting reads. A leader
+    /// starts a ReadIndex round, and a follower probes the leader.
     pub(crate) fn propose(
         &mut self,
         is_held: bool,
@@ -330,26 +337,27 @@ impl Requests {
         }
     }
 
-    /// The first entry that this leader has proposed and not applied.
+    /// Returns the index of the first entry that this leader has proposed but not yet applied.
     #[inline]
     pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
         self.proposals.first_awaited()
     }
 
-    /// Answers the proposed commands as unknown, since this replica leads no more.
+    /// Fails all proposed commands with an unknown outcome, because this replica is no longer the leader.
     pub(crate) fn abandon_proposals(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.proposals.abandon_all(consensus, cx);
     }
 
-    /// Whether reads wait, and a round may be begun for them.
+    /// Returns whether reads are waiting and a ReadIndex round can be started for them.
     pub(crate) fn can_begin_round(&self, consensus: &Consensus) -> bool {
         self.reads.can_begin_round(consensus)
     }
 
-    /// The replica on another node has recognised this one in a round: true if that proves any reads.
+    /// Records that the replica on node `from` acknowledged this leader in ReadIndex round `number`. Returns true if
+    /// that confirms any reads.
     ///
     /// # Errors
-    /// If no honest node says so.
+    /// Fails if the acknowledgement is invalid, meaning that no correct node would have sent it.
     pub(crate) fn record_round_ack(
         &mut self,
         from: NodeId,
@@ -360,7 +368,8 @@ impl Requests {
         self.reads.record_round_ack(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
     }
 
-    /// Whether reads or watches need a newer proof of this follower's state.
+    /// Returns whether this follower must probe the leader, because reads or watches need a more recent confirmation
+    /// that its state is fresh.
     fn needs_probe(&self, now: Time) -> bool {
         !self.reads.follower.waiting.is_empty() || self.ranges.watches.needs_probe(self.reads.fresh_as_of, now)
     }
@@ -377,14 +386,15 @@ impl Requests {
         }
     }
 
-    /// Whether [`Self::propose`] would send a message without which a follower's watches wait for a heartbeat.
+    /// Returns whether [`Self::propose`] has a message to send that saves a follower's watches from waiting for the
+    /// next heartbeat.
     #[inline]
     pub(crate) fn has_message_for_watches(&self, consensus: &Consensus) -> bool {
         let watches = &self.ranges.watches;
         watches.has_unsent_commit(consensus) || (watches.is_unannounced() && self.can_probe(consensus))
     }
 
-    /// Takes another replica's request for a current index.
+    /// Handles a probe, which is a follower's ReadIndex request to the leader.
     pub(crate) fn handle_probe(
         &mut self,
         from: NodeId,
@@ -403,7 +413,7 @@ impl Requests {
         }
     }
 
-    /// Takes the leader's answer to this replica's probe.
+    /// Handles the leader's response to this replica's probe (its ReadIndex request).
     pub(crate) fn handle_probe_response(
         &mut self,
         from: NodeId,
@@ -414,13 +424,15 @@ impl Requests {
         self.reads.follower.handle_probe_response(from, number, index, self.shard, cx);
     }
 
-    /// Whether this replica, or a follower while it led, was watched in the last minutes.
+    /// Returns whether there was a watch in the last few minutes, either on this replica or on a follower while this
+    /// replica was the leader.
     pub(crate) fn was_watched(&self) -> bool {
         self.ranges.watches.was_watched()
     }
 }
 
-/// Takes a batch out of its queue. The next batch is likely as long, and gets that room without growing step by step.
+/// Takes all items out of `queue`, and preallocates it for a batch of similar size so that it doesn't have to grow
+/// incrementally.
 fn take_batch<T>(queue: &mut Vec<T>) -> Vec<T> {
     let capacity = queue.len().next_multiple_of(BATCH_CAPACITY_STEP).min(BATCH_CAPACITY_MAX);
     std::mem::replace(queue, Vec::with_capacity(capacity))

@@ -1,4 +1,4 @@
-//! Admission of requests: each is refused at once with the reason, or queued.
+//! Request admission. Each request is either rejected immediately, with a reason, or queued.
 
 use super::{
     DurableWait, Requests,
@@ -30,15 +30,17 @@ use crate::{
     },
 };
 
-/// Commands that wait for a shard past which a node queues none of its own; it retries later. While a leader reaches no
-/// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
+/// Number of pending commands in a shard at which a node stops queueing its own internal commands, and retries later
+/// instead. Without this limit they would pile up while a leader has no quorum: the leader reissues such commands
+/// repeatedly, and every node keeps reporting its address to the meta shard.
 pub const INTERNAL_COMMANDS_MAX: usize = 16;
 
 impl Requests {
-    /// Takes a request; answers it now, or later, exactly once.
+    /// Validates and queues a request. The request receives exactly one response, either immediately or later.
     ///
     /// # Errors
-    /// If the key index fails on a read that needs no proof. The read is answered.
+    /// Fails if the key index fails while serving a read that needs no leadership confirmation. The read still receives
+    /// a response.
     pub(crate) fn admit(
         &mut self,
         request: Request,
@@ -82,7 +84,7 @@ impl Requests {
             Operation::Page { request, consistency } => {
                 return self.queue_read(read(Target::Page(request), consistency), consensus, machine, cx);
             }
-            // A watch without a position begins at the state's revision, so that state must be current.
+            // A watch without a resume position starts at the state's revision, so the state must be up to date.
             Operation::Changes(request) if request.after.is_none() => {
                 return self.queue_read(
                     read(Target::Changes(request), Consistency::Linearizable),
@@ -91,7 +93,8 @@ impl Requests {
                     cx,
                 );
             }
-            // A watch with a position needs no proof: any replica can tell the changes that it has applied since.
+            // A watch with a resume position needs no leadership confirmation. Any replica can return the changes that
+            // it has applied since that position.
             Operation::Changes(request) => {
                 self.ranges.queue_changes(read(Target::Changes(request), Consistency::Stale), cx)
             }
@@ -121,7 +124,7 @@ impl Requests {
             }
             Operation::Snapshot(_) => unreachable!("the node takes the requests of snapshots"),
             Operation::WaitDurable { token } => {
-                // The write may be decided already, and then no further entry need come to end the wait.
+                // The write's outcome may already be known, and there may be no later entry to trigger another check.
                 self.durable_waits.push(DurableWait { request: id, token, deadline });
                 if let Some(state) = machine.state() {
                     self.answer_durable_waits(state, cx);
@@ -129,7 +132,8 @@ impl Requests {
 
                 let is_undecided = self.durable_waits.last().is_some_and(|wait| wait.request == id);
                 point!(TokenWaited if is_undecided);
-                // Only a follower that counts as watched hears of the commit before the next heartbeat.
+                // Mark the follower as watched, because otherwise it would not learn of the commit until the next
+                // heartbeat.
                 if is_undecided && !consensus.leads() {
                     self.ranges.watches.record_request();
                 }
@@ -166,7 +170,7 @@ impl Requests {
 
         check_for_client(&request.operation, machine)?;
         match &request.operation {
-            // A leader without a usable state must still be able to give its leadership away.
+            // A leader without a usable state must still be able to transfer leadership.
             Operation::TransferLeader { .. } => Ok(()),
             Operation::Backup(_) | Operation::Snapshot(_) => check_leading(consensus, machine, cx),
             Operation::Get { consistency: Consistency::Linearizable, .. }
@@ -187,8 +191,8 @@ impl Requests {
             | Operation::Page { .. }
             | Operation::Changes(_)
             | Operation::WaitDurable { .. } => {
-                // A state that is being proven will soon serve. In these phases the replica may not serve for a long
-                // time.
+                // A state that is being loaded and verified will be available soon. In these phases, however, the
+                // replica may be unavailable for a long time.
                 let waits_in_vain =
                     matches!(machine.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
                 if waits_in_vain || machine.is_disputed() { Err(not_serving(machine)) } else { Ok(()) }
@@ -207,12 +211,12 @@ impl Requests {
         }
     }
 
-    /// Counts the values that a write or a transaction would return now against the turn's bound for answers. If that
-    /// is reached, it refuses the request and returns false. A write that is done must be answered, however much its
-    /// client has to read.
+    /// Charges the values that a write or transaction would currently return to this event loop turn's response budget.
+    /// If the budget is exhausted, rejects the request and returns false. This happens at admission because a write
+    /// that was applied must get its response, however much unread data its client has.
     ///
     /// # Errors
-    /// If the key index fails. The request is answered.
+    /// Fails if the key index fails. The request still receives a response.
     #[inline(never)]
     fn reserve_answer(&self, request: &Request, machine: &Machine, cx: &mut Context<'_>) -> Result<bool, StoreError> {
         let (keys, state) = match (&request.operation, machine.state()) {
@@ -225,8 +229,8 @@ impl Requests {
             _ => return Ok(true),
         };
 
-        // The size is only an estimate, since the values may change before the command is applied. So a miss fetches
-        // nothing, and counts with the size that the index knows.
+        // The size is only an estimate, since the values may change before the command is applied. So don't fetch the
+        // record on a cache miss, and use the size known to the index instead.
         let mut bytes = 0;
         for key in keys {
             let found = Tree::attempt(cx.store, self.replica, false, |tree| state.get(tree, key));
@@ -235,7 +239,7 @@ impl Requests {
                 Err(miss) => miss.record_bytes,
             };
 
-            // A transaction that reads more is refused as too large, and returns no values.
+            // A transaction that reads more than this is rejected as too large, and returns no values.
             if bytes > TRANSACTION_BYTES_MAX {
                 break;
             }
@@ -244,10 +248,11 @@ impl Requests {
         Ok(true)
     }
 
-    /// Queues a command of the node's own, unless too many wait. No request waits for it.
+    /// Queues a command that the node itself issued, with no client waiting for the result. Returns false if too many
+    /// commands are pending.
     pub(crate) fn queue_internal(&mut self, command: Command) -> bool {
-        // In the meta shard all waiting commands count. In other shards only upkeep counts, so that busy clients can't
-        // keep a split or a raise of the level out.
+        // In the meta shard, all pending commands count towards the limit. In other shards only maintenance commands
+        // count, so that heavy client load can't block a split or a feature level upgrade.
         let waiting =
             if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.maintenance_count() };
         let is_too_much =
@@ -259,27 +264,28 @@ impl Requests {
         true
     }
 
-    /// Whether an expiry waits to be proposed or applied.
+    /// Returns whether a key expiry command is waiting to be proposed or applied.
     pub(crate) fn is_expiring(&self) -> bool {
         self.proposals.has_expiry()
     }
 
-    /// Whether a caller waits for the outcome of its command.
+    /// Returns whether any client is waiting for the outcome of a queued or proposed command.
     pub(crate) fn has_pending_commands(&self) -> bool {
         self.proposals.has_callers()
     }
 
-    /// Whether the last expiry has ended, and the node has room for deletes.
+    /// Returns whether a key expiry command may be queued: the previous one has been applied, and the node has capacity
+    /// for deletes.
     pub(crate) fn admits_expiry(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> bool {
         !self.is_expiring() && self.check_capacity(WriteKind::Essential, consensus, machine, cx).is_ok()
     }
 
-    /// Keeps new transactions away from the keys whose expiry has met a lock.
+    /// Reserves the keys whose expiry was blocked by a lock, so that new transactions can't lock them again.
     pub(crate) fn reserve_overdue(&mut self, due: &DueKeys, now: LogTime) {
         self.blocked.overdue.update(due, now);
     }
 
-    /// Queues an expiry, whatever else waits.
+    /// Queues a key expiry command, regardless of how many commands are pending.
     pub(crate) fn queue_expiry(&mut self, command: Command) {
         self.proposals.queue(QueuedCommand::internal(command));
     }
@@ -298,7 +304,7 @@ impl Requests {
             }
             return answered;
         }
-        // A leader has nobody to probe, so it renews its proof as for a linearizable read.
+        // A leader has no other replica to probe, so it confirms its leadership as it would for a linearizable read.
         if consensus.leads() || read.consistency == Consistency::Linearizable {
             self.reads.waiting.push(Waiter::Read(read));
         } else {
@@ -307,7 +313,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Begins to hand the leadership to a node.
+    /// Starts transferring leadership to the replica on node `to`.
     fn transfer_leadership(&self, to: NodeId, consensus: &mut Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
         if !consensus.leads() {
             Err(not_leading(consensus, cx))
@@ -333,7 +339,7 @@ impl Requests {
         check_leading(consensus, machine, cx)?;
 
         let kind = match write.action {
-            // Renewals too: a client must not lose its lock because the disk is nearly full.
+            // Renewals are essential too. A client must not lose its lock because the disk is nearly full.
             Action::Delete | Action::Renew(_) | Action::Persist => WriteKind::Essential,
             _ => WriteKind::Grows,
         };
@@ -358,16 +364,16 @@ impl Requests {
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         check_extended(machine, transaction.level(), transaction.needs_time(), consensus)?;
 
-        // The first key decides whether the request is at the right shard. Other keys may belong to other shards.
+        // Only the first key determines whether this is the right shard. The other keys may belong to other shards.
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
-    /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other
-    /// shards.
+    /// Checks whether a two-phase commit step can be accepted. Steps that release locks are accepted even while writes
+    /// are rejected, because otherwise a full disk would block keys in other shards.
     fn check_step(&self, step: &Step, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        // The coordinator chose this shard by its map, which may be older than a split.
+        // The coordinator chose this shard from its own shard map, which may predate a split.
         if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position))) {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
         }
@@ -379,7 +385,7 @@ impl Requests {
         check_extended(machine, step.level(), step.needs_time(), consensus)
     }
 
-    /// Queues a step, unless it would lock a key that it must leave to others.
+    /// Queues a two-phase commit step, or rejects it if it would lock a key that is reserved for other requests.
     fn queue_step(&mut self, waiting: CommandWaiter, step: Box<Step>, machine: &Machine, cx: &mut Context<'_>) {
         if let (Step::Prepare(prepare), Some(state)) = (&*step, machine.state())
             && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
@@ -389,8 +395,8 @@ impl Requests {
         self.proposals.queue(QueuedCommand { waiting, command: Command::Step(step), durability: Durability::Sync });
     }
 
-    /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key
-    /// waits until the shard has applied a split that is under way.
+    /// Checks whether a client session can be opened. A child shard only inherits sessions that were opened before the
+    /// split, so a request to open a session for a key must be retried until any pending split is applied.
     fn check_open_session(
         &self,
         key: Option<&Key>,
@@ -399,11 +405,12 @@ impl Requests {
         cx: &Context<'_>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
-        // Opening a session counts as essential, because a delete that frees the disk may need one.
+        // Opening a session is essential, because a client may need one for the deletes that free disk space.
         self.check_capacity(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
 
-        // Below this level no shard drops sessions for the node's bound, so only a refusal keeps their memory bounded.
+        // Below this feature level, shards don't evict sessions to meet the node's limit, so rejecting new sessions is
+        // the only way to bound their memory.
         if state.level() < Level::SESSION_TRIMMING
             && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max()
         {
@@ -413,7 +420,7 @@ impl Requests {
 
         let Some(key) = key else { return Ok(()) };
         check_row(state, None, key, consensus, cx)?;
-        // A split that an earlier leader proposed is in the map's plans until the shard has applied it.
+        // A split proposed by an earlier leader stays in the shard map's plans until the shard has applied it.
         let is_planned = cx.map.map().members.splits.contains_key(&self.shard);
         if self.proposals.has_split() || (is_planned && state.applied().1 != consensus.term()) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the shard is being split")
@@ -422,7 +429,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Checks that the node and this shard have room for another command.
+    /// Checks that the node and this shard have capacity for another command.
     pub(super) fn check_capacity(
         &self,
         kind: WriteKind,
@@ -448,7 +455,8 @@ fn returns_values(operation: &Operation) -> bool {
     }
 }
 
-/// Turns an operator's plan that only chooses a preferred leader into the command that makes the choice last.
+/// Converts an operator's placement plan into a `SetPreferredLeader` command if the plan only changes the preferred
+/// leader, so that the choice persists.
 fn persist_leader_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
     match command {
         ClusterCommand::Plan { shard, epoch, nodes }
@@ -461,7 +469,8 @@ fn persist_leader_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCo
     }
 }
 
-/// Consumers go on when the disk is nearly full, since they free it.
+/// Classifies a transaction by whether it adds data. Topic consumers count as essential, so they keep running on a
+/// nearly full disk, because they free space.
 fn kind_of(transaction: &Transaction) -> WriteKind {
     let appends = transaction.topic.iter().any(|command| command.action.messages().is_some());
     if appends
@@ -474,7 +483,8 @@ fn kind_of(transaction: &Transaction) -> WriteKind {
     }
 }
 
-/// The durability that the caller requested, or else the cluster's default. A write that can't be async is sync then.
+/// Returns the durability that the client requested, or else the cluster default. The default only applies to writes
+/// that can be async. All others default to sync.
 fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) -> Durability {
     let can_be_async = write.condition == Condition::Always && !write.return_previous && !write.action.has_result();
     asked.unwrap_or(if can_be_async { default } else { Durability::Sync })

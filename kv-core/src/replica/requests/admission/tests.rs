@@ -1,4 +1,4 @@
-//! Tests of admission that need no replica.
+//! Admission tests that don't need a replica.
 
 use super::*;
 use crate::model::types::{Revision, Sequence, SessionId, UserId};
@@ -33,7 +33,7 @@ fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
 
     for write in others {
         assert_eq!(durability_of(&write, None, Async), Sync);
-        // The caller's own choice stays, so that admission can refuse the write.
+        // An explicit choice by the client is kept, so that admission can reject the write.
         assert_eq!(durability_of(&write, Some(Async), Sync), Async);
     }
 }

@@ -1,27 +1,31 @@
-//! Keys on which readers hold up writers, and which writers get for themselves for a while.
+//! Prevents readers from starving writers, by temporarily reserving contended keys for the writers.
 //!
-//! A transaction over shards locks the keys that it only reads. So a user who may only read could keep writers from
-//! committing. Once readers have held up the writers of a key for [`WRITER_WAIT_MICROS_MAX`], the leader refuses them the key
-//! for [`RESERVED_MICROS`]. Then it is open again, so readers get their turn however busy the writers are.
+//! A cross-shard transaction locks even the keys that it only reads, so a user with read-only permission could stop
+//! writers from committing. Once readers have blocked a key's writers for [`WRITER_WAIT_MICROS_MAX`], the leader denies
+//! readers that key for [`RESERVED_MICROS`]. The key then becomes available again, so busy writers can't starve readers
+//! either.
 //!
-//! Invariant: this only refuses steps before they are proposed. It decides no safety, and a new leader begins anew.
+//! Invariant: this only rejects two-phase commit steps before they are proposed. Safety does not depend on it, and a
+//! new leader starts with no reservations.
 
 use std::collections::BTreeMap;
 
 use crate::model::types::{Key, Time};
 
-/// Writers get a key once they have been held up for so long. A single collision costs readers nothing.
+/// How long readers may block a key's writers before the key is reserved for the writers, in microseconds. A single
+/// conflict therefore doesn't penalize readers.
 const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
-/// Collisions that are further apart do not add up. A lone writer pauses for up to 250 ms, and its next attempt may
-/// collide in another shard.
+/// Time window in which conflicts on a key count as the same period of contention, in microseconds. A lone writer backs
+/// off for up to 250 ms, and its next attempt may conflict in a different shard.
 const CONFLICT_WINDOW_MICROS: u64 = 500_000;
-/// Writers have a key for so long. One that writes in two shards spends nearly half of it in pauses until it has both
-/// keys. It must not exceed `CLOSED_MICROS_MAX` of the coordinator, or readers would retry too early.
+/// How long a contended key stays reserved for writers, in microseconds. A transaction that writes to two shards spends
+/// nearly half of this time backing off until it has both keys. Must not exceed the coordinator's `CLOSED_MICROS_MAX`,
+/// or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
-/// Most keys of one shard. Further ones are not noted until the ends of others make room.
+/// Maximum number of contended keys tracked per shard. Additional keys are ignored until existing entries expire.
 const KEYS_MAX: usize = 1_024;
 
-/// The contested keys of one shard. Its times are those of the node's steady clock.
+/// The keys of one shard on which readers have recently blocked writers. Timestamps come from the node's steady clock.
 #[derive(Debug, Default)]
 pub(super) struct ContendedKeys(BTreeMap<Key, Contention>);
 
@@ -33,7 +37,8 @@ struct Contention {
 }
 
 impl ContendedKeys {
-    /// A reader has held up a writer of this key.
+    /// Records that a reader blocked a writer of `key`, and reserves the key for writers if this has continued for long
+    /// enough.
     pub(super) fn record_blocked_writer(&mut self, key: &Key, steady: Time) {
         match self.0.get_mut(key).filter(|contention| contention.until > steady) {
             Some(contention)
@@ -44,18 +49,18 @@ impl ContendedKeys {
             }
             Some(_) => {}
             None => {
-                // Ended contests are removed only here, where a new one needs room.
+                // Expired entries are only removed here, to make space for a new one.
                 self.0.retain(|_, contention| contention.until > steady);
                 let contention =
                     Contention { is_reserved: false, since: steady, until: steady.plus_micros(CONFLICT_WINDOW_MICROS) };
-                // The copy does not keep the whole entry of the log in memory.
+                // Copy the key, so that it doesn't keep the whole log entry's buffer alive.
                 let copy = Key::new(key.as_bytes().to_vec()).ok().filter(|_| self.0.len() < KEYS_MAX);
                 self.0.extend(copy.map(|key| (key, contention)));
             }
         }
     }
 
-    /// The microseconds for which writers still have a key.
+    /// Returns how many more microseconds `key` is reserved for writers, or `None` if it is not reserved.
     pub(super) fn reserved_micros(&self, key: &Key, steady: Time) -> Option<u64> {
         let contention = self.0.get(key).filter(|contention| contention.is_reserved && contention.until > steady);
         contention.map(|contention| contention.until.micros_since(steady))

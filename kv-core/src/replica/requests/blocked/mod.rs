@@ -1,14 +1,16 @@
-//! Reads and writes that wait for the lock of a transaction over shards.
+//! Reads and writes that are blocked on a lock held by a cross-shard transaction.
 //!
-//! A lock with a write may be committed already, so the key's entry may be old. A read that needs a proof therefore
-//! waits until the lock is gone. It passes locks that are given after its first look: their transactions commit after
-//! the read began, and the entry was current until then. So no stream of transactions keeps a read waiting.
+//! The write behind a lock may already be committed, in which case the key's stored entry is outdated. A read with a
+//! freshness guarantee therefore waits until the lock is released. It ignores locks granted after its first attempt:
+//! those transactions commit after the read started, and the entry was current until then. A continuous stream of
+//! transactions therefore can't starve a read.
 //!
-//! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then
-//! the leader gives that key to no other transaction. Nor does it give one that is [`overdue`]. Transactions that
-//! only read give way to writers on [`contended`] keys.
+//! A write that hits a lock when it is applied has no effect, and is proposed again when the lock is released. Until
+//! then, the leader doesn't let any other transaction lock that key. The same applies to keys that are [`overdue`] for
+//! expiry. Read-only transactions yield to writers on [`contended`] keys.
 //!
-//! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
+//! Invariant: blocked requests use at most half of a shard's request limit, so that there is always capacity for the
+//! steps that release the locks.
 
 mod contended;
 mod overdue;
@@ -44,24 +46,26 @@ use crate::{
     },
 };
 
-/// Bytes of the writes that wait for locks in one shard. Further ones are refused as overloaded.
+/// Maximum total size in bytes of the writes that are blocked on locks in one shard. Additional writes are rejected as
+/// overloaded.
 const BLOCKED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The requests of one replica that wait for locks.
+/// The requests of one replica that are blocked on transaction locks.
 #[derive(Debug, Default)]
 pub(super) struct BlockedRequests {
     waiting: BTreeMap<LockId, Waiters>,
     count: usize,
-    /// Bytes of the writes.
+    /// Estimated total size of the blocked writes, in bytes.
     bytes: usize,
     pub(super) overdue: OverdueKeys,
     contended: ContendedKeys,
 }
 
-/// The requests that wait for one lock.
+/// The requests that are blocked on one transaction lock.
 #[derive(Debug, Default)]
 struct Waiters {
-    /// A state that is loaded again must reach this index before a missing lock means that it is gone.
+    /// The applied index when a request last blocked on the lock. A reloaded state must reach this index before the
+    /// lock's absence means that it was released.
     index: LogIndex,
     reads: Vec<BlockedRead>,
     writes: Vec<QueuedCommand>,
@@ -70,19 +74,21 @@ struct Waiters {
 #[derive(Debug)]
 pub(super) struct BlockedRead {
     pub(super) read: Read,
-    /// The shard's revision at its first look.
+    /// The shard's revision when the read was first attempted. The read ignores locks granted after this revision.
     revision: Revision,
-    /// The time at which the state was current; `None` if the clock has gone back since.
+    /// The time as of which the state was known to be current, or `None` if the clock has since gone backwards.
     as_of: Option<Time>,
 }
 
 impl BlockedRead {
-    /// A further lock that hides its keys. Locks that were given after its first look don't.
+    /// Returns another lock that the read has to wait for, if any. Locks granted after the read's first attempt are
+    /// ignored.
     pub(super) fn next_lock(&self, state: &ShardState) -> Option<LockId> {
         lock_before(&self.read, self.revision, state)
     }
 
-    /// The age to answer with; `None` if the read has waited for longer than its bound allows.
+    /// Returns the staleness to report in the response, or `None` if the read has waited longer than its staleness
+    /// bound allows.
     pub(super) fn age_micros(&self, now: Time) -> Option<u64> {
         match self.read.consistency {
             Consistency::Bounded { age_micros_max } => {
@@ -98,7 +104,8 @@ impl BlockedRequests {
         self.count
     }
 
-    /// Lets a read wait if it must, or refuses it if too many wait. The state was current so many microseconds ago.
+    /// Parks the read if it has to wait for a transaction lock, or rejects it if too many requests are already blocked.
+    /// Returns true in both cases, and false if the read can proceed. `age_micros` is the state's current staleness.
     #[inline]
     pub(super) fn block_read_if_locked(
         &mut self,
@@ -129,10 +136,10 @@ impl BlockedRequests {
         Ok(())
     }
 
-    /// Lets a write wait that has met a lock.
+    /// Parks a write that hit a transaction lock, until the lock is released.
     ///
     /// # Errors
-    /// If too many wait.
+    /// Fails if too many requests are already blocked.
     pub(super) fn block_write(
         &mut self,
         waiting: CommandWaiter,
@@ -149,30 +156,32 @@ impl BlockedRequests {
             Command::Transact(transaction) | Command::Restore(_, transaction) => state.lock_blocking(transaction),
             _ => None,
         };
-        // A later command of the same entry may have freed the lock. No lock has the default name.
+        // A later command in the same entry may have released the lock. The default id matches no lock, so it counts as
+        // already released.
         let waiters = self.waiters_of(lock.map(KeyLock::id).unwrap_or_default(), state);
         waiters.writes.push(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
         Ok(())
     }
 
-    /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an
-    /// expiry that has waited longer.
+    /// Returns the rejection for a `Prepare` that must yield one of its keys, or `None` if it can proceed. A read-only
+    /// transaction yields to writers, and any transaction yields to a command or key expiry that has been waiting
+    /// longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
             let of_partition = partition_head(key).and_then(|head| self.contended.reserved_micros(&head, steady));
             Some((self.contended.reserved_micros(key, steady).max(of_partition)?, key.clone()))
         };
 
-        // Readers leave a reserved key to the writers. The answer names the longest reservation, so that one pause of
-        // the coordinator covers all.
+        // Readers yield a reserved key to the writers. Report the longest reservation, so that a single backoff by the
+        // coordinator covers all of them.
         if prepare.is_read_only
             && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
         {
             return Some(StepAnswer::YieldToWriters(key, micros));
         }
 
-        // A key that a write or an expiry waits for goes to no new transaction. Otherwise a stream of transactions
-        // could lock it again each time, and the write would never get its turn.
+        // Don't let a new transaction lock a key that a write or an expiry is waiting for. Otherwise a stream of
+        // transactions could keep relocking the key and starve the write.
         let is_wanted = |key: &Key| {
             let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
             let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
@@ -180,8 +189,8 @@ impl BlockedRequests {
                 return true;
             }
 
-            // Only commands that read wait for this key. They keep a writer out as well, but that counts towards a
-            // reservation of the key for writers.
+            // Only read-only commands are waiting for this key. They also block a writer, but that counts towards
+            // reserving the key for writers.
             let is_read = !waiting.is_empty() && self.contended.reserved_micros(key, steady).is_none();
             if is_read && !prepare.is_read_only {
                 self.contended.record_blocked_writer(key, steady);
@@ -191,7 +200,7 @@ impl BlockedRequests {
         prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(AbortReason::Aborted))
     }
 
-    /// Notes the keys on which a command that writes has met the lock of a reader.
+    /// Records contention on the keys where a writing command was blocked by a read lock.
     pub(super) fn record_blocked_writer(
         &mut self,
         command: &Command,
@@ -218,12 +227,12 @@ impl BlockedRequests {
         };
         let keys = key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys));
 
-        // A lock that keeps its key unchanged belongs to a transaction that only reads that key.
+        // A lock with `Intent::Keep` belongs to a transaction that only reads the key.
         for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
             self.contended.record_blocked_writer(key, steady);
         }
 
-        // A command on a topic waits for any lock in its partition. The head stands for all those keys.
+        // A topic command waits for any lock in its partition. The partition's head key represents all of its keys.
         if let Some(command) = command.topic_command()
             && state.lock_in(&command.partition).is_some_and(|lock| lock.intent == Intent::Keep)
         {
@@ -231,13 +240,13 @@ impl BlockedRequests {
         }
     }
 
-    /// Keeps only the reads for which `keep` says so.
+    /// Retains only the blocked reads for which `keep` returns true.
     pub(super) fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.waiting.values_mut().for_each(|waiters| waiters.reads.retain(|blocked| keep(&blocked.read)));
         self.recount();
     }
 
-    /// Keeps only the writes for which `keep` says so.
+    /// Retains only the blocked writes for which `keep` returns true.
     pub(super) fn retain_writes(&mut self, mut keep: impl FnMut(&CommandWaiter) -> bool) {
         self.waiting.values_mut().for_each(|waiters| waiters.writes.retain(|queued| keep(&queued.waiting)));
         self.recount();
@@ -253,7 +262,8 @@ impl BlockedRequests {
         }
     }
 
-    /// The waiters of a lock, to which the caller adds one.
+    /// Returns the wait list for `lock` and increments the count of blocked requests. The caller must add exactly one
+    /// request to the list.
     fn waiters_of(&mut self, lock: LockId, state: &ShardState) -> &mut Waiters {
         self.count += 1;
         let waiters = self.waiting.entry(lock).or_default();
@@ -268,7 +278,7 @@ impl BlockedRequests {
         self.bytes = writes.map(|queued| estimated_encoded_bytes(&queued.command)).sum();
     }
 
-    /// The locks that are gone, and for which requests still wait.
+    /// Returns the locks that have been released but still have requests waiting for them.
     pub(super) fn released_locks<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
         let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
             let state = machine.state().filter(|_| !machine.is_disputed());
@@ -277,7 +287,7 @@ impl BlockedRequests {
         self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
     }
 
-    /// Takes out the reads and the writes that wait for a lock.
+    /// Removes and returns the reads and writes that are blocked on `lock`.
     pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<QueuedCommand>) {
         let Waiters { reads, writes, .. } = self.waiting.remove(&lock).unwrap_or_default();
         self.count -= reads.len() + writes.len();
@@ -286,19 +296,19 @@ impl BlockedRequests {
         (reads, writes)
     }
 
-    /// Puts a read back that was taken out.
+    /// Blocks a read on `lock` again, after `take` removed it from its wait list.
     pub(super) fn requeue_read(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
         self.waiters_of(lock, state).reads.push(read);
     }
 
-    /// Whether requests wait for locks that are gone.
+    /// Returns whether any request is waiting for a transaction lock that has since been released.
     #[inline]
     pub(super) fn has_released_locks(&self, machine: &Machine) -> bool {
         self.count > 0 && self.released_locks(machine).next().is_some()
     }
 }
 
-/// Whether a command is a write, or belongs to a transaction that has one.
+/// Returns whether a command is a write, or is part of a transaction that writes.
 fn writes(command: &Command) -> bool {
     match command {
         Command::Write(_) => true,
@@ -312,11 +322,11 @@ fn writes(command: &Command) -> bool {
     }
 }
 
-/// A lock up to this revision for which a read must wait.
+/// Returns a lock that `read` has to wait for, considering only locks granted at or before `revision`.
 #[inline]
 fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<LockId> {
-    // A lock that writes nothing hides nothing. A lock that was given after the read's first look belongs to a
-    // transaction that commits after the read began.
+    // A read lock doesn't hide a newer value. A lock granted after the read's first attempt belongs to a transaction
+    // that commits after the read started.
     let hides = |lock: &&KeyLock| {
         lock.intent != Intent::Keep && lock.revision <= revision && read.consistency != Consistency::Stale
     };

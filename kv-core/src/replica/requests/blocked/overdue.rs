@@ -1,8 +1,9 @@
-//! Keys whose expiry has met a lock. They go to no new transaction, or a stream of transactions could keep them for ever.
+//! Keys whose expiry was blocked by a lock. New transactions may not lock them, because otherwise a stream of
+//! transactions could keep them from ever expiring.
 //!
-//! A lock on any key of a partition defers its timers, so these reserve the whole partition, under the key of its head.
-//! A reservation ends when the keys are gone that were due at its beginning. So transactions get their turn even in a
-//! partition where something is always due.
+//! A lock on any key of a topic partition delays the partition's timers, so an overdue timer reserves the whole
+//! partition, represented by its head key. A reservation ends once the keys that were due when it started are gone.
+//! Transactions therefore aren't starved, even in a partition where something is always due.
 
 use std::collections::BTreeMap;
 
@@ -16,19 +17,21 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// The reserved keys, each with the beginning of its reservation. All are from the last search, which bounds them.
+/// The keys that are reserved because their expiry is overdue, each with the start time of its reservation. All of them
+/// come from the latest expiry search, which bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct OverdueKeys(BTreeMap<Key, LogTime>);
 
 impl OverdueKeys {
-    /// Takes the result of a search.
+    /// Updates the reservations from the result of a search for expired keys.
     pub(crate) fn update(&mut self, due: &DueKeys, now: LogTime) {
         if self.0.is_empty() && due.locked.is_empty() {
             return;
         }
         let before = std::mem::take(&mut self.0);
 
-        // A reservation outlasts the lock, since one expiry may not take all keys that have waited.
+        // A reservation continues after the lock is released, because one expiry command may not cover all the keys
+        // that were waiting.
         for (deadline, key) in &due.rows {
             let key = reserved_for(key);
             if let Some(since) = before.get(&key)
@@ -40,7 +43,7 @@ impl OverdueKeys {
         self.0.extend(due.locked.iter().map(|(_, key)| (reserved_for(key), now)));
     }
 
-    /// Whether a lock on this key would hold up an overdue key.
+    /// Returns whether locking `key` would further delay an overdue expiry.
     pub(super) fn reserves(&self, key: &Key) -> bool {
         !self.0.is_empty()
             && (self.0.contains_key(key) || partition_head(key).is_some_and(|head| self.0.contains_key(&head)))
@@ -54,7 +57,8 @@ fn reserved_for(key: &Key) -> Key {
     }
 }
 
-/// The head of the partition whose prefix this key has. The key need not have a role there.
+/// Returns the head key of the topic partition whose prefix `key` has, if any. `key` need not be one that the partition
+/// actually uses.
 pub(super) fn partition_head(key: &Key) -> Option<Key> {
     let key = key.as_bytes();
     if !key.starts_with(TOPICS.as_bytes()) {

@@ -1,5 +1,5 @@
-//! Makes entries of the queued commands, acknowledges async writes early where the totals allow it, and gives up
-//! entries whose outcome this replica will not learn.
+//! Batches queued commands into Raft entries, acknowledges async writes before they commit where that is safe, and
+//! abandons entries whose outcome this replica will never see.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -26,13 +26,13 @@ use crate::{
 };
 
 impl Proposals {
-    /// The first entry that this leader has proposed and not applied.
+    /// Returns the index of the first entry that this leader has proposed but not yet applied.
     #[inline]
     pub(in crate::replica::requests) fn first_awaited(&self) -> Option<LogIndex> {
         self.proposed.first_key_value().map(|(index, _)| *index)
     }
 
-    /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
+    /// Proposes the queued commands to raft, unless a leadership transfer is in progress.
     pub(in crate::replica::requests) fn propose(
         &mut self,
         consensus: &mut Consensus,
@@ -43,7 +43,7 @@ impl Proposals {
             return;
         }
         if consensus.is_transferring_leadership() {
-            // The commands stay queued. They are proposed if the hand-over fails, and refused as not applied if it
+            // Leave the commands queued. They are proposed if the transfer fails, and rejected as not applied if it
             // succeeds.
             point!(WriteWaitedForLeaderTransfer);
             return;
@@ -61,7 +61,8 @@ impl Proposals {
             return self.refuse_group(queued, cx);
         }
 
-        // An entry is applied in one piece, so the commands are cut into entries whose work one turn can bear.
+        // An entry is applied atomically, so split the commands into entries that are each small enough to apply in one
+        // turn.
         while !queued.is_empty() {
             let commands = queued.iter().map(|queued| &queued.command);
             let later = queued.split_off(entry_commands(commands, cx.settings.answer_bytes_max / 2));
@@ -71,7 +72,8 @@ impl Proposals {
         }
     }
 
-    /// Proposes a mark alone. Returns its index, unless the log takes no entry now.
+    /// Proposes a checkpoint mark in an entry of its own. Returns its log index, or `None` if raft can't accept a
+    /// proposal right now.
     pub(in crate::replica::requests) fn propose_mark(
         &mut self,
         consensus: &mut Consensus,
@@ -89,8 +91,8 @@ impl Proposals {
         (consensus.last_index() == index).then_some(index)
     }
 
-    /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no
-    /// room.
+    /// Proposes a new generation id ahead of the first command in this term, if the cluster's feature level supports
+    /// generations. Returns false if raft has no capacity for the proposal.
     fn propose_generation(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) -> bool {
         let level = cx.map.map().members.level.max(machine.state().map_or(Level::FIRST, ShardState::level));
         let proposed = OwnGeneration::Proposed(consensus.term());
@@ -99,7 +101,7 @@ impl Proposals {
         }
         let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
 
-        // `propose_group` does not report a refusal. Only a longer log shows that raft has taken the entry.
+        // `propose_group` doesn't report a rejection, so check whether the log grew to see if raft accepted the entry.
         let last = consensus.last_index();
         self.propose_group(vec![QueuedCommand::internal(Command::BeginGeneration(generation))], consensus, machine, cx);
         if consensus.last_index() > last {
@@ -118,7 +120,8 @@ impl Proposals {
             cx.reply(request, Err(error));
         }
 
-        // The search for the leftover records of a split has moved on, and would not queue these commands again.
+        // Requeue the commands that clean up a split's leftover records. The sweep has already moved past them, and
+        // would not queue them again.
         let is_of_sweep = |queued: &QueuedCommand| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
         group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
     }
@@ -130,7 +133,7 @@ impl Proposals {
         machine: &Machine,
         cx: &mut Context<'_>,
     ) {
-        // A shard that is split off goes on from the time of the split.
+        // A child shard's clock starts from the time of the split.
         let has_deadlines =
             machine.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
         let needs_time = |queued: &QueuedCommand| match &queued.command {
@@ -138,8 +141,8 @@ impl Proposals {
             command => command.needs_time(),
         };
 
-        // Replicas must apply an entry alike, so none may read its own clock. The leader puts its time before the
-        // commands.
+        // Applying an entry must be deterministic, so replicas can't read their own clocks. The leader inserts its time
+        // ahead of the commands instead.
         if group.iter().any(needs_time) {
             group.insert(0, QueuedCommand::internal(Command::Time(machine.time(cx))));
         }
@@ -152,8 +155,8 @@ impl Proposals {
         let mut share = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
         let mut kept = Vec::with_capacity(group.len());
 
-        // Each command joins the totals before the next is judged, since it may keep a later one from an early
-        // acknowledgement.
+        // Add each command to the totals before checking the next one, because it may prevent a later command from
+        // being acknowledged early.
         for QueuedCommand { mut waiting, command, durability } in group {
             let early = durability == Durability::Async && self.may_acknowledge_early(&command, consensus, machine, cx);
             if early {
@@ -180,9 +183,9 @@ impl Proposals {
         self.proposed.insert(index, ProposedEntry { term, waiting: kept, share });
     }
 
-    /// Whether a write may be acknowledged before its entry is committed: only if the entry's commit is all that it
-    /// needs. The totals hold everything of this leader's that is not applied, the commands before it in its own
-    /// entry included.
+    /// Returns whether an async write can be acknowledged before its entry commits, which requires that the write is
+    /// certain to succeed if the entry does commit. The running totals used for this cover all of this leader's
+    /// unapplied commands, including earlier commands in the same entry.
     fn may_acknowledge_early(
         &self,
         command: &Command,
@@ -192,12 +195,12 @@ impl Proposals {
     ) -> bool {
         let (Some(state), Command::Write(write)) = (machine.state(), command) else { return false };
 
-        // The totals must hold every entry that the state has not applied. They lack entries of earlier terms, and
-        // entries that were applied once before the state was loaded again.
+        // The totals must cover every entry that the state has not applied. They don't include entries from earlier
+        // terms, or entries that were already applied once before the state was reloaded.
         let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.taken;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
-        // A split or a Prepare that stands earlier in the log may take the key away, or lock it, before this write
-        // applies.
+        // A split or a `Prepare` earlier in the log may move the key to another shard, or lock it, before this write is
+        // applied.
         let may_be_gone = self.splits > 0;
         let may_be_locked = self.prepares > 0 || state.lock_of(&write.key).is_some();
         if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked || state.header().is_closed() {
@@ -208,7 +211,7 @@ impl Proposals {
         let few = self.early_commands < settings.async_commands_max;
         let small = self.early_bytes + estimated_encoded_bytes(command) <= settings.async_bytes_max;
         let young = self.is_oldest_early_within(cx.now, settings.async_micros_max);
-        // These bounds limit what the loss of this leader can take from callers that were told "accepted".
+        // These limits bound how many acknowledged writes can be lost if this leader fails.
         if !(few && small && young) {
             point!(AsyncWaitedForCommands if !few);
             point!(AsyncWaitedForBytes if !small);
@@ -217,7 +220,7 @@ impl Proposals {
         }
 
         let Some(stamp) = write.session else { return true };
-        // No entry before this write may evict a session, or the write could find its own gone.
+        // No entry before this write may trigger a session eviction, because that could evict the write's own session.
         let bytes = state.sessions_bytes() + self.session_bytes + sessions::session_bytes_added_max(command);
         let sessions = state.sessions_count() + self.sessions;
         let bounds = state.session_bounds();
@@ -226,7 +229,8 @@ impl Proposals {
         is_kept && self.stamp_is_certain(state, stamp)
     }
 
-    /// Answers the commands up to an index that this replica has not applied as unknown.
+    /// Fails the proposed commands up to `index` with an unknown outcome, because this replica skipped their entries
+    /// instead of applying them.
     pub(in crate::replica::requests) fn abandon_up_to(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
@@ -238,7 +242,8 @@ impl Proposals {
         }
     }
 
-    /// The leadership is lost: commands that are not applied may still be committed.
+    /// Fails all proposed commands with an unknown outcome after this replica lost leadership. They may still be
+    /// committed by the next leader.
     pub(in crate::replica::requests) fn abandon_all(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         for waiting in self.take_all() {
             if !waiting.answered {

@@ -1,30 +1,32 @@
-//! The number of commands that go into one entry.
+//! Decides how many commands to batch into one Raft entry.
 //!
-//! An entry is applied at once, and a small command may read or write a value of 1 MiB. So such commands count for more
-//! than their bytes, and an entry is bounded by the values that it may return or write again.
+//! An entry is applied atomically, and even a small command can read or write a 1 MiB value. Such commands are
+//! therefore charged more than their encoded size, and an entry is also limited by the total size of the values that it
+//! may return or rewrite.
 
 use crate::model::{
     command::{Action, Command, Condition, Lifetime, Transaction, Write, estimated_encoded_bytes, two_phase::Step},
     types::LogTime,
 };
 
-/// Most bytes of commands in one entry, unless a single command is larger.
+/// Maximum total size in bytes of the commands in one Raft entry. A single larger command gets an entry of its own.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Added for each key that a write, an expiry or a transaction may look up.
+/// Extra bytes charged to a Raft entry's size limit for each key that a write, expiry or transaction may look up.
 const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
 
-/// How many of these commands go into one entry: at least one. Together they may hold so many bytes of stored values.
+/// Returns how many of `commands` fit into one Raft entry, which is always at least one. `held_bytes_max` limits the
+/// total size of the stored values that they may return or rewrite.
 pub(super) fn entry_commands<'a>(
     mut commands: impl ExactSizeIterator<Item = &'a Command>,
     held_bytes_max: usize,
 ) -> usize {
     let all = commands.len();
-    // The leader may put the time before the commands.
+    // Reserve space for the `Time` command that the leader may insert first.
     let mut bytes = estimated_encoded_bytes(&Command::Time(LogTime(0)));
     let mut held = 0;
     let cut = commands.position(|command| {
         bytes += estimated_encoded_bytes(command);
-        // A plain put reads no old record, so only its own bytes count.
+        // An unconditional put doesn't read the existing record, so only its encoded size counts.
         if !matches!(
             command,
             Command::Write(Write { action: Action::Put(_), condition: Condition::Always, return_previous: false, .. })
@@ -35,7 +37,7 @@ pub(super) fn entry_commands<'a>(
         bytes > ENTRY_BYTES_MAX || held > held_bytes_max
     });
 
-    // A command that exceeds the bounds by itself still needs an entry.
+    // A single command that exceeds the limits still needs an entry.
     cut.map_or(all, |cut| cut.max(1))
 }
 
@@ -54,7 +56,7 @@ fn added_bytes(command: &Command) -> usize {
 
 fn added_for_keys(transaction: &Transaction) -> usize {
     let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, Lifetime::Forever))));
-    // A command on a topic may delete a message for each that it names.
+    // A topic command may delete one record for each message that it refers to.
     let messages = transaction.topic.as_ref().map_or(0, |command| command.action.count());
     LOOKUP_BYTES * (transaction.keys().count() - blind.count() + messages)
 }

@@ -1,16 +1,17 @@
-//! Writes on their way into the log.
+//! Tracks writes from the time they are queued until their Raft entry is applied.
 //!
-//! All commands of a turn are proposed together, in entries of at most 1 MiB or one command. The requests that wait are
-//! kept by the entry's index and answered when it is applied: with the outcome if the term is the one in which it was
-//! proposed, as not applied if an entry of another term was committed in its place.
+//! All commands from one event loop turn are proposed together, in entries of at most 1 MiB (or a single larger
+//! command). The waiting requests are keyed by the entry's index, and get their response when that index is applied. If
+//! the entry has the term in which it was proposed, they receive the commands' outcomes. If an entry from another term
+//! was committed instead, they fail as not applied.
 //!
-//! Invariant: an operation is answered as not applied only where that is proven. When the leadership is lost, the
-//! outcome of a write that is not applied is unknown: it may have reached another replica, and even an entry that is
-//! overwritten here may be committed elsewhere.
+//! Invariant: an operation only fails as not applied when that is certain. After a loss of leadership, the outcome of
+//! an unapplied write is unknown: it may have reached another replica, and even an entry that is overwritten here may
+//! still be committed elsewhere.
 //!
-//! The leader acknowledges an async write *early*, before any sync, unless a pending split, lock, restore or session eviction
-//! could still reject it. Then it waits as a sync write does. To know that, the leader keeps *totals* over all its
-//! entries that are not applied yet.
+//! The leader acknowledges an async write *early*, before any sync, unless a pending split, lock, restore or session
+//! eviction could still cause it to be rejected. In that case it waits like a sync write. To detect these cases, the
+//! leader keeps running *totals* over all of its unapplied entries.
 
 mod entries;
 mod entry_size;
@@ -30,29 +31,30 @@ use crate::{
     turn::{io::Durability, settings::Settings},
 };
 
-/// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
-/// way. Past it writes are refused as overloaded. Half of what raft by default holds uncommitted, so that it takes them
-/// all when the hand-over comes to nothing.
+/// Approximate limit in bytes on the commands waiting to be proposed, beyond which writes are rejected as overloaded.
+/// One event loop turn produces far less, but commands accumulate during a leadership transfer. The value is half of
+/// raft's default limit on uncommitted data, so that raft can accept the whole queue if the transfer fails.
 const QUEUED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A command that waits to be proposed, or for its entry to be applied.
+/// The request that is waiting for a command to be proposed and applied.
 #[derive(Debug)]
 pub(super) struct CommandWaiter {
     pub(super) request: RequestId,
     pub(super) deadline: Time,
-    /// Already answered: as async, or because its deadline passed.
+    /// Whether the request already received a response, because it was acknowledged early as an async write or because
+    /// it timed out.
     pub(super) answered: bool,
 }
 
 impl CommandWaiter {
-    /// The request to answer; `None` if it was answered, or if the command is the node's own. The number of an own
-    /// command's request means nothing: another request may have it.
+    /// Returns the request that still needs a response, or `None` if it already received one or the command is
+    /// internal. An internal command's request id is a placeholder, and may equal the id of a real request.
     pub(super) fn unanswered(&self) -> Option<RequestId> {
         (!self.answered).then_some(self.request)
     }
 }
 
-/// A command of this turn.
+/// A command that is waiting to be proposed to raft.
 #[derive(Debug)]
 pub(super) struct QueuedCommand {
     pub(super) waiting: CommandWaiter,
@@ -61,19 +63,19 @@ pub(super) struct QueuedCommand {
 }
 
 impl QueuedCommand {
-    /// A command of the node's own. No request waits for it.
+    /// Wraps a command that the node itself issued, with no client waiting for the result.
     pub(super) fn internal(command: Command) -> Self {
         let waiting = CommandWaiter { request: RequestId(0), deadline: Time(0), answered: true };
         Self { waiting, command, durability: Durability::Sync }
     }
 }
 
-/// An entry of this leader's that is not applied yet.
+/// A Raft entry that this leader has proposed but not yet applied.
 #[derive(Debug)]
 pub(super) struct ProposedEntry {
     pub(super) term: Term,
     pub(super) waiting: Vec<CommandWaiter>,
-    /// Its share of the totals.
+    /// This entry's contribution to the running totals in `Proposals`.
     share: EntryTotals,
 }
 
@@ -87,13 +89,13 @@ struct EntryTotals {
     maintenance: usize,
     marks: usize,
     expiries: usize,
-    /// Of the writes in it that were acknowledged early.
+    /// Number of async writes in the entry that were acknowledged before it committed.
     early_commands: usize,
     early_bytes: usize,
 }
 
-/// How far a replica is with the generation that it owes since it was opened; see
-/// [`crate::state::record::generations`].
+/// A replica's progress in starting a new generation, which it must do the first time it becomes leader after being
+/// opened. See [`crate::state::record::generations`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OwnGeneration {
     #[default]
@@ -102,36 +104,42 @@ enum OwnGeneration {
     Applied,
 }
 
-/// The writes of one replica that are not applied yet.
+/// The commands of one replica that are queued or proposed, but not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Of this turn, or waiting for a hand-over or a hold to end.
+    /// Commands waiting to be proposed. They either arrived in this event loop turn, or are held back by a leadership
+    /// transfer, a cut or a backup.
     queued: Vec<QueuedCommand>,
-    /// Their bytes, about.
+    /// Estimated encoded size of the commands in `queued`, in bytes.
     queued_bytes: usize,
-    /// By the index of their entry.
+    /// The proposed but unapplied entries, keyed by log index.
     proposed: BTreeMap<LogIndex, ProposedEntry>,
-    /// How many commands are in both.
+    /// Total number of commands in `queued` and `proposed`.
     count: usize,
-    /// Entries with writes acknowledged early, and when the first of each was; `None` if the clock has gone back since.
+    /// The entries with early-acknowledged async writes, each with the time of its first acknowledgement. The time is
+    /// `None` if the clock has since gone backwards.
     early: VecDeque<(LogIndex, Option<Time>)>,
-    /// The last index with a write that this leader acknowledged early, or that a cut contains.
+    /// The highest log index that linearizable reads must wait for, because it has an early-acknowledged async write or
+    /// is included in a consistent cut.
     acknowledged: LogIndex,
-    /// The last index that has left the totals. A state that is loaded again may be behind it.
+    /// The highest log index whose entry was removed from the running totals. A reloaded state may be behind this
+    /// index.
     taken: LogIndex,
     early_commands: usize,
     early_bytes: usize,
     session_bytes: usize,
     sessions: usize,
-    /// Splits that are not applied yet: a write behind one may find its key gone.
+    /// Number of proposed but unapplied splits. A write that follows a split may find that its key has moved to another
+    /// shard.
     splits: usize,
-    /// The same for steps that lock keys, and for notes: a write behind one may find its key locked, or its shard closed.
+    /// Number of proposed but unapplied commands that lock keys or close the shard for a restore. A write that follows
+    /// one of them may be blocked or rejected.
     prepares: usize,
-    /// Commands of [`is_maintenance`] that are not applied yet.
+    /// Number of proposed but unapplied maintenance commands, as defined by [`is_maintenance`].
     maintenance: usize,
     marks: usize,
     expiries: usize,
-    /// Unapplied sequences and the highest floor of each session.
+    /// For each session with unapplied commands, their sequence numbers and the highest session floor that they carry.
     open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
     generation: OwnGeneration,
 }
@@ -144,73 +152,75 @@ impl Proposals {
         }
     }
 
-    /// Notes that the generation which this leader has proposed is applied.
+    /// Records that the generation proposed by this leader has been applied.
     pub(super) fn record_generation_applied(&mut self) {
         self.generation = OwnGeneration::Applied;
     }
 
-    /// How many commands wait.
+    /// Returns the number of commands that are waiting to be proposed or applied.
     pub(super) fn len(&self) -> usize {
         self.count
     }
 
-    /// Queues a command, to be proposed at the end of the turn.
+    /// Queues a command to be proposed at the end of the event loop turn.
     pub(super) fn queue(&mut self, queued: QueuedCommand) {
         self.count += 1;
         self.queued_bytes += estimated_encoded_bytes(&queued.command);
         self.queued.push(queued);
     }
 
-    /// How many commands of [`is_maintenance`] wait.
+    /// Returns the number of maintenance commands (see [`is_maintenance`]) that are waiting to be proposed or applied.
     pub(super) fn maintenance_count(&self) -> usize {
         self.maintenance + self.queued.iter().filter(|queued| is_maintenance(&queued.command)).count()
     }
 
-    /// Whether a mark waits. Another one would do the same.
+    /// Returns whether a checkpoint mark is waiting to be proposed or applied, in which case another one would be
+    /// redundant.
     pub(super) fn has_mark(&self) -> bool {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
     }
 
-    /// Whether commands wait to be proposed.
+    /// Returns whether any commands are waiting to be proposed.
     pub(super) fn has_queued(&self) -> bool {
         !self.queued.is_empty()
     }
 
-    /// Whether a split waits.
+    /// Returns whether a shard split is waiting to be proposed or applied.
     pub(super) fn has_split(&self) -> bool {
         self.splits > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Split(_)))
     }
 
-    /// Whether a caller waits for the outcome of its command.
+    /// Returns whether any client is waiting for the outcome of a queued or proposed command.
     pub(super) fn has_callers(&self) -> bool {
         let queued = self.queued.iter().map(|queued| &queued.waiting);
         let proposed = self.proposed.values().flat_map(|entry| &entry.waiting);
         queued.chain(proposed).any(|waiting| !waiting.answered)
     }
 
-    /// Whether an expiry waits.
+    /// Returns whether a key expiry command is waiting to be proposed or applied.
     pub(super) fn has_expiry(&self) -> bool {
         self.expiries > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Expire(_)))
     }
 
-    /// Whether another command may be queued.
+    /// Returns whether the proposal queue has capacity for another command.
     pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < QUEUED_BYTES_MAX
     }
 
-    /// Whether the queue has so many bytes that a further turn could fill it, or that raft might not take them at once.
+    /// Returns whether the proposal queue is so large that another event loop turn could fill it, or that raft might
+    /// not accept all of it at once.
     pub(super) fn has_many_queued_bytes(&self, settings: &Settings) -> bool {
         self.queued_bytes >= (QUEUED_BYTES_MAX / 8 * 3).min(settings.uncommitted_bytes_max / 2)
     }
 
-    /// Takes out all commands that are not proposed yet.
+    /// Removes and returns all commands that have not been proposed yet.
     pub(super) fn take_queued(&mut self) -> Vec<QueuedCommand> {
         self.count -= self.queued.len();
         self.queued_bytes = 0;
         super::take_batch(&mut self.queued)
     }
 
-    /// Keeps only those of the commands not proposed yet for which `keep` says so.
+    /// Retains only the queued commands for which `keep` returns true. Proposed commands are not affected.
     pub(super) fn retain_queued(&mut self, keep: impl FnMut(&QueuedCommand) -> bool) {
         let before = self.queued.len();
         self.queued.retain(keep);
@@ -220,24 +230,26 @@ impl Proposals {
         }
     }
 
-    /// The last index that holds a write acknowledged early: reads wait for it, so that callers read their own.
+    /// Returns the highest log index with an early-acknowledged async write. Reads wait for this index, so that clients
+    /// can read their own writes.
     pub(super) fn acknowledged_up_to(&self) -> LogIndex {
         self.acknowledged
     }
 
-    /// Has reads wait for this index too.
+    /// Makes linearizable reads wait until at least `index` is applied.
     pub(super) fn acknowledge_up_to(&mut self, index: LogIndex) {
         self.acknowledged = self.acknowledged.max(index);
     }
 
-    /// Whether writes acknowledged early are still uncommitted.
+    /// Returns whether any async write has been acknowledged but not yet committed.
     pub(super) fn has_uncommitted_async(&self) -> bool {
         self.early_commands > 0
     }
 
-    /// Adds a command of the entry at `index` to the totals.
+    /// Adds a command in the entry at `index` to the running totals. `early` is the time of its early acknowledgement,
+    /// if it had one.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut EntryTotals) {
-        // Each amount is added twice: to the totals, and to the entry's share, which `take` subtracts when the entry is
+        // Each amount is added both to the totals and to the entry's share, which `take` subtracts when the entry is
         // applied.
         let session_bytes = sessions::session_bytes_added_max(command);
         self.session_bytes += session_bytes;
@@ -260,7 +272,7 @@ impl Proposals {
 
         if let Some(stamp) = command.stamp() {
             let (open, floor) = self.open.entry(stamp.session).or_default();
-            // The same sequence may stand in two entries.
+            // The same sequence number may appear in two entries.
             match open.get_mut(stamp.sequence) {
                 Some(count) => *count += 1,
                 None => _ = open.insert(stamp.sequence, 1),
@@ -276,7 +288,7 @@ impl Proposals {
             share.early_commands += 1;
             share.early_bytes += bytes;
 
-            // The bound on age concerns the oldest write, so one time for each entry is enough.
+            // The age limit only applies to the oldest write, so one timestamp per entry is enough.
             if self.early.back().is_none_or(|(last, _)| *last < index) {
                 self.early.push_back((index, Some(now)));
             }
@@ -288,7 +300,7 @@ impl Proposals {
         }
     }
 
-    /// Takes the entry at an index out of the totals.
+    /// Removes and returns the proposed entry at `index`, and subtracts it from the running totals.
     pub(super) fn take(&mut self, index: LogIndex) -> Option<ProposedEntry> {
         let proposed = self.proposed.remove(&index)?;
         let share = &proposed.share;
@@ -308,8 +320,8 @@ impl Proposals {
         self.marks -= share.marks;
         self.expiries -= share.expiries;
 
-        // A session is tracked here only while it has commands that are not applied. After that the state knows its
-        // sequences and its floor.
+        // A session is only tracked here while it has unapplied commands. After that, its sequence numbers and floor
+        // are in the state.
         for stamp in &share.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
@@ -354,12 +366,13 @@ impl Proposals {
             && self.open.is_empty()
     }
 
-    /// The commands that are proposed and not applied.
+    /// Returns the waiters of all commands that are proposed but not yet applied.
     pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
         self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting)
     }
 
-    /// Ends the waits for proposed commands, and keeps their totals.
+    /// Marks all proposed commands as answered, and returns the requests that the caller must respond to. The running
+    /// totals are unchanged.
     pub(super) fn end_waits(&mut self) -> Vec<RequestId> {
         let ended = self.waiting_mut().filter_map(|waiting| {
             let request = waiting.unanswered();
@@ -369,10 +382,12 @@ impl Proposals {
         ended.collect()
     }
 
-    /// Takes all entries out of the totals: the leadership is lost.
+    /// Removes all proposed entries and resets the running totals after a loss of leadership. Returns the entries'
+    /// waiters.
     pub(super) fn take_all(&mut self) -> Vec<CommandWaiter> {
         let proposed = std::mem::take(&mut self.proposed);
-        // Commands that were never proposed stay queued. They are in no log, so their outcome is not in doubt.
+        // Commands that were never proposed stay queued. They are not in any log, so they are known not to have been
+        // applied.
         let queued = std::mem::take(&mut self.queued);
         *self = Self {
             count: queued.len(),
@@ -384,28 +399,31 @@ impl Proposals {
         proposed.into_values().flat_map(|proposed| proposed.waiting).collect()
     }
 
-    /// The clock went back: requests wait no longer than before. It is not known for how long writes acknowledged early
-    /// have been uncommitted, so no more are acknowledged early until these are committed.
+    /// Shifts request deadlines after the clock jumped backwards by `micros`, so that requests don't wait longer than
+    /// intended. The age of the uncommitted early-acknowledged writes becomes unknown, so no more writes are
+    /// acknowledged early until they commit.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         let proposed = self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting);
         for waiting in self.queued.iter_mut().map(|queued| &mut queued.waiting).chain(proposed) {
             waiting.deadline = waiting.deadline.minus_micros(micros);
         }
         for (_, at) in &mut self.early {
-            // The time becomes unknown. A time long ago would not do, since the clock may be close to its zero.
+            // Mark the time as unknown. Using a time in the distant past wouldn't work, because the clock may be close
+            // to zero.
             *at = None;
         }
     }
 
-    /// Whether the oldest write that was acknowledged early is known to be no older than this.
+    /// Returns whether the oldest uncommitted early-acknowledged write, if there is one, is known to be at most
+    /// `micros_max` old.
     fn is_oldest_early_within(&self, now: Time, micros_max: u64) -> bool {
         self.early.front().is_none_or(|(_, at)| at.is_some_and(|at| now.micros_since(at) <= micros_max))
     }
 
-    /// Whether a write with this stamp is certain to be neither refused nor answered from memory once all before it are
-    /// applied.
+    /// Returns whether a write with the idempotency key `stamp` is certain to be neither rejected nor deduplicated by
+    /// its session once all earlier commands are applied.
     fn stamp_is_certain(&self, state: &ShardState, stamp: SessionStamp) -> bool {
-        // The session must take the write as the state is now.
+        // The session must accept the write in the current state.
         let known = state.session(stamp.session).filter(|session| {
             session.owner() == stamp.user
                 && !session.has_applied(stamp.sequence)
@@ -417,8 +435,8 @@ impl Proposals {
             return false;
         };
 
-        // It must still take it after the entries before it. Those may hold the same sequence, raise the floor above
-        // it, or fill the session.
+        // It must also accept the write after the earlier entries are applied. They may contain the same sequence
+        // number, raise the floor above it, or fill the session.
         let unapplied = self.open.get(&stamp.session);
         let (open, floor) = unapplied.map_or((0, Sequence(0)), |(open, floor)| (open.len(), *floor));
         let twice = unapplied.is_some_and(|(open, _)| open.contains(stamp.sequence));
@@ -429,7 +447,7 @@ impl Proposals {
     }
 }
 
-/// Whether a command is one that a leader gives again and again until it is applied.
+/// Returns whether `command` is a maintenance command, which a leader reissues until it is applied.
 fn is_maintenance(command: &Command) -> bool {
     matches!(
         command,
@@ -451,10 +469,12 @@ fn may_block_writes(command: &Command) -> bool {
     }
 }
 
-/// Refuses writes that can't be async. For others the totals decide.
+/// Rejects a write that can never be async. For all other writes, the leader's running totals determine whether they
+/// are acknowledged early.
 ///
 /// # Errors
-/// `Invalid` if the write has a condition or requests the previous entry.
+/// Returns `Invalid` if the write has a condition, produces a result (an increment or a renewal), or requests the
+/// previous entry.
 pub(super) fn check_async(write: &Write) -> Result<(), Error> {
     if write.condition != Condition::Always {
         return Err(Error::invalid(

@@ -1,10 +1,10 @@
-//! Reads of ranges: pages for scans, and changes for watches.
+//! Range reads, which return pages for scans and changes for watches.
 //!
-//! They take more work than a get, so they wait in a queue once their state is proven to be new enough. A turn has a
-//! budget for them, and the next turn goes on where it ended.
+//! Range reads are more expensive than gets, so they wait in a queue once the state is confirmed to be fresh enough.
+//! Each event loop turn has a budget for them, and the next turn continues where the previous one stopped.
 //!
-//! Invariant: a shard answers only for positions that it held at the revisions of the answer. Records that are left of
-//! a split stay hidden.
+//! Invariant: a shard only returns data for hash ring positions that it owned at the revisions in the response. Records
+//! left over from a split stay hidden.
 
 mod quiet;
 mod range_index;
@@ -43,52 +43,56 @@ use crate::{
     },
 };
 
-/// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
+/// Number of ticks without progress after which a replica may serve one range read even if other shards have exhausted
+/// the scan budget.
 const STARVED_TICKS: u64 = 2;
-/// An answer ends when it has looked at so many changes.
+/// Maximum number of changes to scan for one watch response.
 const CHANGES_SCANNED_MAX: usize = 16_384;
-/// Most entries that one answer lists. A watch has answers of several shards under way.
+/// Maximum number of entries in one page of a watch's initial listing. A watch may have responses from several shards
+/// in flight.
 const LISTED_ENTRIES_MAX: usize = 256;
-/// Most bytes of these entries.
+/// Maximum total size in bytes of the entries in one page of a watch's initial listing.
 const LISTED_BYTES_MAX: usize = 128 * 1024;
 
-/// The reads of ranges that wait at one replica.
+/// The pending range reads (scans and watches) of one replica.
 #[derive(Debug)]
 pub(super) struct RangeReads {
     shard: ShardId,
     replica: ReplicaId,
-    /// Those that wait only for their turn, oldest first.
+    /// Range reads that are only waiting for scan budget, oldest first.
     queue: VecDeque<RangeRead>,
-    /// Ticks for which they have had no turn.
+    /// Number of ticks for which the queued range reads have made no progress.
     starved_ticks: u64,
-    /// Those that wait for a fetch.
+    /// Range reads that missed the cache and are waiting for a disk fetch.
     cold: BTreeMap<FetchNumber, RangeRead>,
-    /// Those that wait for changes.
+    /// Watch requests that are waiting for changes.
     pub(super) watches: Watches,
 }
 
-/// A read of a range that needs no further proof.
+/// A scan or watch request that needs no further leadership confirmation before it is attempted.
 #[derive(Debug)]
 struct RangeRead {
     read: Read,
-    /// The state must have applied this index. It may be lost and loaded again while the read waits.
+    /// The log index that the state must have applied before the read is served. The state may be lost and reloaded at
+    /// an older index while the read waits.
     index: LogIndex,
-    /// The time at which the state at that index was current, if that is known.
+    /// The time as of which the state at `index` was current, if known.
     as_of: Option<Time>,
-    /// Ticks for which it has waited for changes.
+    /// Number of ticks that the watch request has spent waiting for changes.
     ticks: u64,
-    /// It is answered after so many even without changes.
+    /// Number of ticks after which the watch request gets a response even if nothing changed.
     ticks_max: u64,
-    /// The proof that the state is as new as the request.
+    /// Whether the state is confirmed to be at least as recent as the request.
     confirmation: ConfirmationState,
 }
 
-/// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the
-/// place.
+/// Whether a range read has confirmed that the replica's state is current. A watch only needs this confirmation if its
+/// resume position is ahead of the state, which means either that the replica is lagging or that a restore has
+/// discarded that position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConfirmationState {
     NotNeeded,
-    /// A follower waits for a probe that it has sent after this time.
+    /// The follower is waiting for the response to a ReadIndex probe sent after the given time.
     Awaited(Time),
     Confirmed,
 }
@@ -109,12 +113,12 @@ impl RangeReads {
         self.queue.len() + self.cold.len() + self.watches.len()
     }
 
-    /// Whether none waits, and nobody has watched this replica lately.
+    /// Returns whether no range read is pending and the replica has had no recent watches.
     pub(super) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.cold.is_empty() && self.watches.is_idle()
     }
 
-    /// Queues a read for which the state at this index is proven to be new enough.
+    /// Queues a range read for which the state at `index` is confirmed to be fresh enough.
     pub(super) fn queue_confirmed(&mut self, read: Read, index: LogIndex, as_of: Option<Time>) {
         self.queue.push_back(RangeRead {
             read,
@@ -126,10 +130,10 @@ impl RangeReads {
         });
     }
 
-    /// Queues a request for the changes behind a revision. It needs no proof.
+    /// Queues a watch request for the changes after a given revision. Such a request needs no leadership confirmation.
     pub(super) fn queue_changes(&mut self, read: Read, cx: &Context<'_>) {
-        // An empty answer must leave well before the deadline, so that a quiet watch hears of progress and not of a
-        // timeout.
+        // Send an empty response well before the deadline, so that an idle watch receives a progress notification
+        // instead of a timeout.
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.record_request();
@@ -143,14 +147,16 @@ impl RangeReads {
         });
     }
 
-    /// The fetch for a read has ended. The read comes first, while its bytes are in memory.
+    /// Resumes the range read that was waiting for the given disk fetch. The read goes to the front of the queue, so
+    /// that it runs while its data is still cached.
     pub(super) fn fetched(&mut self, number: FetchNumber) {
         if let Some(range) = self.cold.remove(&number) {
             self.queue.push_front(range);
         }
     }
 
-    /// One tick. `fresh_as_of` is the time at which a follower's state was last proven to be current.
+    /// Advances the range reads' timers by one tick. `fresh_as_of` is the last time as of which a follower's state was
+    /// confirmed to be current.
     pub(super) fn tick(
         &mut self,
         fresh_as_of: Option<Time>,
@@ -162,18 +168,18 @@ impl RangeReads {
         self.watches.tick(fresh_as_of, &mut self.queue, consensus, machine, cx);
     }
 
-    /// Queues all quiet watches again.
+    /// Moves all quiet watches, which are parked until a key changes, back to the queue.
     pub(super) fn requeue_quiet(&mut self) {
         self.queue.extend(self.watches.quiet.take_all());
     }
 
-    /// Queues the quiet watches again whose deadline has passed.
+    /// Moves the quiet (parked) watches whose deadline has passed back to the queue.
     pub(super) fn requeue_overdue(&mut self, now: Time) {
         self.queue.extend(self.watches.quiet.take_overdue(now));
     }
 
-    /// Keeps only the reads for which `keep` says so. This runs at each tick, so it leaves quiet watches out: those that
-    /// it should see must be queued again first.
+    /// Retains only the reads for which `keep` returns true. This runs on every tick, so it skips quiet (parked)
+    /// watches. Any that should be checked must be requeued first.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.queue.retain(|range| keep(&range.read));
         self.cold.retain(|_, range| keep(&range.read));
@@ -188,10 +194,11 @@ impl RangeReads {
         }
     }
 
-    /// Answers reads of ranges, as far as the turn's budget allows. Watches that need a proof go back to `reads`.
+    /// Serves queued range reads until this event loop turn's budget runs out. Watches that need a leadership
+    /// confirmation are moved back to `reads`.
     ///
     /// # Errors
-    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    /// Fails if the key index fails. The remaining reads are served after the state is reloaded.
     #[inline]
     pub(super) fn answer(
         &mut self,
@@ -201,7 +208,7 @@ impl RangeReads {
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         self.watches.wake(&mut self.queue, machine);
-        // Other shards may use up the budget of every turn, so a starved shard gets one scan beyond it.
+        // Other shards could exhaust the budget in every turn, so allow a starved shard one extra scan.
         if self.starved_ticks >= STARVED_TICKS {
             cx.budget.allow_one_scan();
         }
@@ -209,8 +216,8 @@ impl RangeReads {
         while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
 
-            // A scan or a listing needs the memtables in the order of their keys. Sorting takes from the same budget,
-            // and goes on in the next turn if that runs out.
+            // A scan or listing needs the memtables sorted by key. Sorting is charged to the same budget, and continues
+            // in the next turn if the budget runs out.
             let needs_order = self.queue.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
@@ -223,7 +230,7 @@ impl RangeReads {
             if matches!(range.read.target, Target::Changes(_)) {
                 self.watches.expect_more();
             }
-            // A read that has waited for a fetch may have passed its bound on age meanwhile.
+            // A read that waited for a fetch may have exceeded its staleness bound in the meantime.
             if range.read.misses > 0 && age_after_fetch(&range.read, range.as_of, cx.now).is_none() {
                 reads.needs_reconfirmation.push(range.read);
                 continue;
@@ -243,7 +250,7 @@ impl RangeReads {
                     self.cold.extend(number.map(|number| (number, range)));
                 }
                 Err(error) => {
-                    // The key index has failed. The read keeps its place, for the state that is loaded next.
+                    // The key index failed. Keep the read at the front of the queue until the state is reloaded.
                     self.queue.push_front(range);
                     return Err(error);
                 }
@@ -254,12 +261,12 @@ impl RangeReads {
         Ok(())
     }
 
-    /// Whether reads of ranges wait only for their turn.
+    /// Returns whether the next range read is ready to be served, and is only waiting for scan budget.
     pub(super) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
         self.queue.front().is_some_and(|range| machine.applied() >= Some(range.index) && !machine.is_disputed())
     }
 
-    /// The result of a read; `None` if it has to wait for changes.
+    /// Executes a range read and returns its result, or `None` if it is a watch request that has to wait for changes.
     fn read_range(
         &self,
         range: &RangeRead,
@@ -287,7 +294,7 @@ impl RangeReads {
             Target::Key(..) => unreachable!("reads of one key are answered at once"),
         };
 
-        // Up to a split, the changes of the new shard's keys are in the history of this one.
+        // Changes to a child shard's keys from before the split are in this shard's history.
         let split =
             machine.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
         let (arc, shard, revision) = match (own(request.arc), split, request.after) {
@@ -301,8 +308,8 @@ impl RangeReads {
         let mut told =
             Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
         if let Some(after) = request.after {
-            // A place ahead of the state may only mean that this replica lags. The watch is told that it has lost its
-            // place only after the state is proven to be current.
+            // A position ahead of the state may only mean that this replica is lagging. Don't report the position as
+            // lost until the state is confirmed to be current.
             let fit = state.header().fit(request.generation, after);
             if fit == Fit::NotYet && range.confirmation != ConfirmationState::Confirmed {
                 return Ok(None);
@@ -312,9 +319,9 @@ impl RangeReads {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
 
-            // A watch moves on to the child of a split only after it has got all changes up to the split. A listing
-            // goes on only when the changes are complete, since it shows the present state. With nothing to tell, the
-            // request waits.
+            // A watch only moves to a split's child shard after it has received all changes up to the split. A listing
+            // only continues once all changes are delivered, because it shows the current state. If there is nothing to
+            // return, the request waits.
             let is_at_end = told.revision == revision;
             if shard != self.shard && is_at_end {
                 point!(WatchLeftAShard);
@@ -363,8 +370,8 @@ impl RangeReads {
     }
 }
 
-/// Adds the changes above `after` to an answer, and lowers its revision if not all fit. False if the history lacks
-/// them.
+/// Adds the changes after revision `after` to a watch response, and lowers the response's revision if they don't all
+/// fit. Returns false if the history no longer contains them.
 fn add_changes(
     told: &mut Changes,
     request: &ChangesRequest,
@@ -372,7 +379,7 @@ fn add_changes(
     after: Revision,
     budget: &mut usize,
 ) -> bool {
-    // Keys that the watch has not listed yet need no changes: the listing will show them as they are then.
+    // Skip changes to keys that the watch has not listed yet. The listing will return their latest values.
     let known = request.range.clone().and(KeyRange { from: Default::default(), to: request.unlisted.clone() });
     if known.is_empty() {
         return true;
@@ -389,7 +396,7 @@ fn add_changes(
         }
         let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
         if (is_told && is_full) || scanned >= CHANGES_SCANNED_MAX {
-            // The answer ends just before this change, so that the next request begins with it.
+            // End the response just before this change, so that the next request starts with it.
             told.revision = Revision(event.place.0 - 1);
             break;
         }

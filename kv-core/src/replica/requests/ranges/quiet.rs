@@ -1,9 +1,11 @@
-//! Requests of watches that have seen all of a replica's changes. A shard may have thousands, so a commit or a tick
-//! visits only those whose wait it ends.
+//! Quiet watches: watch requests that have seen all of a replica's changes and are parked. A shard may have thousands,
+//! so a commit or a tick only visits the requests that it wakes.
 //!
-//! The requests share one revision and one count of ticks. Each takes its place and its age from them when it leaves.
+//! The requests share a single revision and tick counter. A request's own position and age are updated from these when
+//! it is removed.
 //!
-//! Invariant: the shared revision moves past a change only after the requests for its key have left.
+//! Invariant: the shared revision only advances past a change after the requests that watch the changed key have been
+//! removed.
 
 use std::collections::BTreeMap;
 
@@ -16,17 +18,17 @@ use crate::{
     replica::requests::reads::Target,
 };
 
-/// The quiet requests of one replica.
+/// A replica's watch requests that are up to date, and are parked until a watched key changes or their wait times out.
 #[derive(Debug, Default)]
 pub(super) struct QuietWatches {
-    /// In the order in which their waits end.
+    /// The parked requests, ordered by the tick at which their wait times out.
     requests: BTreeMap<Ticket, Box<RangeRead>>,
     index: RangeIndex<Ticket>,
-    /// No request has a change up to here.
+    /// The revision up to which none of the parked requests has any changes to receive.
     revision: Revision,
     ticks: u64,
     arrivals: u64,
-    /// No request has an earlier deadline.
+    /// A lower bound on the deadlines of all parked requests.
     deadline_min: Time,
 }
 
@@ -45,12 +47,12 @@ impl QuietWatches {
         self.revision
     }
 
-    /// The number of requests that have ever come.
+    /// Returns the total number of requests that were ever inserted.
     pub(super) fn arrivals(&self) -> u64 {
         self.arrivals
     }
 
-    /// Adds a request that has no change up to [`Self::revision`].
+    /// Parks a watch request that has no changes to receive up to [`Self::revision`].
     pub(super) fn insert(&mut self, range: RangeRead) {
         let due_tick = self.ticks + range.ticks_max.saturating_sub(range.ticks);
         let ticket = Ticket { due_tick, arrival: self.arrivals };
@@ -61,8 +63,8 @@ impl QuietWatches {
         self.requests.insert(ticket, Box::new(range));
     }
 
-    /// Moves on to a revision, and returns the requests that have changes on the way. Those are all if the changed keys
-    /// are not known.
+    /// Advances to `revision`, and removes and returns the requests that watch any of the `changed` keys. If `changed`
+    /// is `None`, the keys are unknown and all requests are returned.
     pub(super) fn advance(&mut self, revision: Revision, changed: Option<Vec<Key>>) -> Vec<RangeRead> {
         let woken = match changed {
             Some(keys) => self.take_touched(keys),
@@ -85,27 +87,28 @@ impl QuietWatches {
         self.take(tickets)
     }
 
-    /// Counts a tick, and returns the requests whose time is over.
+    /// Advances by one tick, and removes and returns the requests whose wait has timed out.
     pub(super) fn tick(&mut self) -> Vec<RangeRead> {
         self.ticks += 1;
         let due = self.requests.keys().take_while(|ticket| ticket.due_tick <= self.ticks);
         self.take(due.copied().collect())
     }
 
-    /// Takes some of the requests that came before [`Self::arrivals`] had this value.
+    /// Removes and returns up to `count_max` of the requests that were inserted before [`Self::arrivals`] reached
+    /// `arrivals`.
     pub(super) fn take_earlier(&mut self, arrivals: u64, count_max: usize) -> Vec<RangeRead> {
         let earlier = self.requests.keys().filter(|ticket| ticket.arrival < arrivals);
         self.take(earlier.take(count_max).copied().collect())
     }
 
-    /// Takes the requests that have waited for so many ticks. This visits all.
+    /// Removes and returns the requests that have waited for at least `ticks` ticks. This scans all requests.
     pub(super) fn take_aged(&mut self, ticks: u64) -> Vec<RangeRead> {
         let aged = self.requests.iter().filter(|(ticket, range)| self.waited_ticks(**ticket, range) >= ticks);
         self.take(aged.map(|(ticket, _)| *ticket).collect())
     }
 
-    /// Takes the requests whose deadline has passed. They are rare, since a wait ends after half its time unless the
-    /// node misses ticks.
+    /// Removes and returns the requests whose deadline has passed. This is rare, because a wait normally times out no
+    /// later than halfway to the deadline, unless the node misses ticks.
     pub(super) fn take_overdue(&mut self, now: Time) -> Vec<RangeRead> {
         if now < self.deadline_min {
             return Vec::new();
@@ -162,7 +165,7 @@ mod tests {
         turn::io::Consistency,
     };
 
-    /// A request for all keys, whose deadline is twice its ticks.
+    /// Returns a watch request for all keys that waits up to `ticks_max` ticks, with a deadline of `2 * ticks_max`.
     fn watch(id: u64, ticks_max: u64) -> RangeRead {
         let range = KeyRange::default();
         let arc = range.arc();

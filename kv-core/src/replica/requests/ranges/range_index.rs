@@ -1,10 +1,11 @@
-//! Finds the ranges that may have a key, without a visit of the others.
+//! An index that finds the key ranges that may contain a key, without visiting the other ranges.
 //!
-//! A range is filed under the prefix that all its keys share, and a key looks up its own prefixes. Watches of keys and
-//! prefixes are found exactly. Other ranges may be found in vain, but fewer than 256 disjoint ones share a prefix.
+//! Each range is indexed by the prefix that all of its keys share, and a lookup checks each prefix of the key. The
+//! result is exact for watches on a single key or a prefix. Other ranges can be false positives, but fewer than 256
+//! disjoint ranges can share a prefix.
 //!
-//! An interval tree would be exact. But every quiet request leaves and comes back within five seconds, and here that
-//! compares only numbers.
+//! An interval tree would be exact. However, every quiet watch request is removed and reinserted within five seconds,
+//! and in this index those operations only compare integers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +13,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::{range::KeyRange, types::Key};
 
-/// A longer prefix is cut to so many bytes, which bounds the lookups for one key.
+/// Maximum length in bytes of an indexed prefix. Longer prefixes are truncated, which bounds the number of lookups per
+/// key.
 const PREFIX_BYTES_MAX: usize = 256;
 
-/// Ranges by their ids. The default id must be the lowest.
+/// An index from keys to the ids of the ranges that may contain them. `Id::default()` must be the smallest id.
 #[derive(Debug, Default)]
 pub(super) struct RangeIndex<Id> {
-    /// Each id behind the hash of its prefix.
+    /// Pairs of a range's prefix hash and its id.
     ids: BTreeSet<(u64, Id)>,
-    /// The number of prefixes of each length.
+    /// Number of indexed prefixes of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
@@ -42,9 +44,10 @@ impl<Id: Copy + Default + Ord> RangeIndex<Id> {
         }
     }
 
-    /// The ids of all ranges that have any of these keys, and perhaps of others. Each comes once.
+    /// Returns the ids of all ranges that contain any of `keys`, without duplicates. The result may include false
+    /// positives.
     pub(super) fn candidates(&self, keys: &[Key]) -> Vec<Id> {
-        // For a long batch and few ranges, the lookups would cost more than they save.
+        // With many keys and few ranges, the lookups would cost more than returning every range.
         if keys.len().saturating_mul(self.lengths.len()) > self.ids.len() {
             return self.ids.iter().map(|(_, id)| *id).collect();
         }
@@ -60,12 +63,12 @@ impl<Id: Copy + Default + Ord> RangeIndex<Id> {
     }
 }
 
-/// Bytes with which all keys of a range begin.
+/// Returns the prefix shared by all keys in `range`, truncated to `PREFIX_BYTES_MAX`.
 fn shared_prefix(range: &KeyRange) -> &[u8] {
     let Some(to) = &range.to else { return &[] };
     let common = range.from.iter().zip(to.iter()).take_while(|(low, high)| low == high).count();
 
-    // The end is not in the range, so all keys from `ab` up to `ac` begin with `ab`.
+    // The end bound is exclusive, so for example all keys from `ab` to `ac` start with `ab`.
     let shares_next = match (&range.from[common..], &to[common..]) {
         ([low, ..], [high]) => low.checked_add(1) == Some(*high),
         _ => false,
@@ -79,7 +82,8 @@ mod tests {
 
     use super::*;
 
-    /// All strings of up to three bytes that are next to each other, or at the ends of the order.
+    /// Returns all strings of up to three bytes made of 0, 1, 254 and 255, which covers both adjacent and extreme byte
+    /// values.
     fn bounds() -> Vec<Bytes> {
         let mut bounds = vec![Bytes::new()];
         for length in 0..3 {

@@ -1,14 +1,16 @@
-//! Requests of watches that wait for changes.
+//! Watch requests that are waiting for changes.
 //!
-//! When the state changes, the changed keys find their requests among the [`QuietWatches`]. The others stay, and move
-//! on to the new revision, so that a quiet watch never falls behind the history. Their callers hear of the new revision
-//! before it is a quarter of the history ahead, so that their tokens are still good after a broken connection.
+//! When the state changes, the changed keys are used to look up the affected requests in [`QuietWatches`]. The other
+//! requests stay parked and advance to the new revision, so a quiet watch never falls behind the change history. Their
+//! clients are sent the new revision before they lag by a quarter of the history, so that their watch tokens are still
+//! valid after a reconnect.
 //!
-//! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the
-//! leader tell each commit at once. So a follower also probes as soon as it is watched, and as soon as it has a new
-//! leader. A wait for durability counts as a watch in this.
+//! A follower with watches sends its leader a ReadIndex probe twice a second. The probe confirms that the follower's
+//! state is recent, and makes the leader broadcast each commit immediately. A follower therefore also probes as soon as
+//! it gets a watch or a new leader. For this purpose, a durability wait counts as a watch.
 //!
-//! Invariant: a replica that can't prove its state to be recent says so, and never that nothing has changed.
+//! Invariant: a replica that can't confirm that its state is recent returns an error. It never reports that nothing has
+//! changed.
 
 use std::collections::VecDeque;
 
@@ -32,39 +34,48 @@ use crate::{
     turn::{Context, io::Consistency},
 };
 
-/// A follower with watches probes when its state was last proven so many microseconds ago.
+/// How long after its state was last confirmed to be current a follower with watches probes the leader again, in
+/// microseconds.
 const PROBE_MICROS: u64 = 500_000;
-/// It ends their waits when it has had no proof for so long.
+/// How long a replica may go without confirming that its state is current before it fails its waiting watch requests,
+/// in microseconds.
 const ISOLATION_TIMEOUT_MICROS: u64 = 2_000_000;
-/// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
+/// Number of ticks for which a replica counts as watched after the last watch request, or after the last probe from a
+/// watched follower.
 const WATCHED_TICKS: u64 = 40;
-/// After any other probe, the leader tells commits at once for so many ticks.
+/// Number of ticks for which the leader broadcasts commits immediately after a probe from a follower without watches.
 const PROBED_TICKS: u64 = 2;
-/// For so many ticks, ten minutes by default, it expects the watches to come back.
+/// Number of ticks after the last watch activity during which a replica assumes that watches may resume. This is ten
+/// minutes with the default tick length.
 const EXPECTED_TICKS: u64 = 12_000;
-/// Most waits of a replica that one tick ends because the history moves on. The others follow at the next ticks.
+/// Maximum number of waiting watch requests per replica that one tick completes in order to renew their tokens. The
+/// rest are handled in later ticks.
 const RENEWED_MAX: usize = 64;
 
-/// The requests of one replica that wait for changes.
+/// The watch requests of one replica that are waiting for changes.
 #[derive(Debug, Default)]
 pub(in crate::replica::requests) struct Watches {
-    /// Those whose place is that of the state.
+    /// Watch requests that are caught up with the state's revision.
     pub(super) quiet: QuietWatches,
-    /// Those whose place is ahead of the state. They wait until it has caught up, or for a proof that it never will.
+    /// Watch requests whose position is ahead of the state. They wait until the state catches up, or until it is
+    /// confirmed that it never will.
     pub(super) ahead: Vec<RangeRead>,
-    /// The arc of the state for which they were last looked at.
+    /// The shard's arc (hash range) when the watches were last checked against the state.
     seen_arc: Option<Arc>,
     watched_ticks: u64,
-    /// At a follower: whether its last probe has told the present leader that it is watched.
+    /// On a follower, whether its last probe informed the current leader that the follower has watches.
     pub(in crate::replica::requests) is_announced: bool,
-    /// At the leader: ticks for which followers hear of each commit at once, and how much they have heard.
+    /// On the leader, the number of remaining ticks during which each commit is broadcast to followers immediately.
+    /// `told_commit` tracks what was last broadcast.
     eager_ticks: u64,
     told_commit: u64,
     expected_ticks: u64,
-    /// The revision at the last tick, and that at which the places of all requests were last renewed.
+    /// The state's revision at the last tick. `renewed` is the revision at which the last renewal of all watch tokens
+    /// started.
     ticked: Revision,
     renewed: Revision,
-    /// While that renewal lasts: the arrivals of quiet requests before it began.
+    /// While a token renewal is in progress, the value of `QuietWatches::arrivals` when it started. Only requests that
+    /// arrived earlier need renewing.
     renewing: Option<u64>,
 }
 
@@ -73,30 +84,32 @@ impl Watches {
         self.quiet.len() + self.ahead.len()
     }
 
-    /// Whether nobody has watched this replica lately.
+    /// Returns whether the replica has no waiting watch requests and has had none recently.
     pub(in crate::replica::requests) fn is_idle(&self) -> bool {
         self.watched_ticks == 0 && self.len() == 0
     }
 
-    /// Counts ticks that passed while it was idle.
+    /// Advances the timers for immediate commit broadcasts and recent watch activity by `ticks`, for example after an
+    /// idle period.
     pub(in crate::replica::requests) fn advance_ticks(&mut self, ticks: u64) {
         self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
         self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
     }
 
-    /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
+    /// Completes the oldest waiting watch requests early if their clients' tokens are about to fall out of the change
+    /// history.
     fn renew_tokens(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
         let reach = history.depth(revision);
         let last_tick = std::mem::replace(&mut self.ticked, revision);
-        // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a
-        // tick.
+        // A waiting request keeps its position. If the history turns over within about a tick, a request that got a
+        // response would lose its position before the client could send the next one.
         let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
         if !history.is_trimmed() || !lasts {
             return;
         }
 
-        // A quiet watch moves on here, but its caller's token does not. An empty answer renews the token before the
-        // history has moved past it.
+        // A quiet watch's position advances on the server, but its client's token does not. An empty response renews
+        // the token before the history moves past it.
         if self.renewing.is_none() && revision.0.abs_diff(self.renewed.0) > reach / 4 {
             self.renewed = revision;
             self.renewing = Some(self.quiet.arrivals());
@@ -110,13 +123,14 @@ impl Watches {
         queue.extend(oldest.into_iter().map(|range| RangeRead { ticks_max: range.ticks, ..range }));
     }
 
-    /// Whether a follower whose state was proven at this time has to probe.
+    /// Returns whether a follower must probe the leader for its watches, given that its state was last confirmed to be
+    /// current at `fresh_as_of`.
     pub(in crate::replica::requests) fn needs_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
         self.is_unannounced()
             || (!self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS))
     }
 
-    /// Whether a follower is watched, and its leader does not know.
+    /// Returns whether this follower has watches that it has not yet reported to its leader.
     pub(in crate::replica::requests) fn is_unannounced(&self) -> bool {
         !self.is_idle() && !self.is_announced
     }
@@ -126,22 +140,24 @@ impl Watches {
         self.expect_more();
     }
 
-    /// A probe ends only when its follower has applied the index of the answer, so that follower waits for the commit.
+    /// Briefly enables immediate commit broadcasts after a follower's probe. The probe only completes when the follower
+    /// has applied the returned index, so the follower is waiting for that commit.
     pub(in crate::replica::requests) fn record_follower_probe(&mut self) {
         self.eager_ticks = self.eager_ticks.max(PROBED_TICKS);
     }
 
-    /// Notes a request that waits for commits.
+    /// Marks the replica as watched, because it received a request that waits for commits.
     pub(in crate::replica::requests) fn record_request(&mut self) {
         self.watched_ticks = WATCHED_TICKS;
     }
 
-    /// A watch has got a place in this shard, and may come back with it.
+    /// Records that a watch obtained a position in this shard, and may later resume from it.
     pub(super) fn expect_more(&mut self) {
         self.expected_ticks = EXPECTED_TICKS;
     }
 
-    /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
+    /// Broadcasts the leader's commit index if followers with watches are waiting for it. They would otherwise only
+    /// learn it from the next heartbeat.
     #[inline]
     pub(in crate::replica::requests) fn broadcast_commit(&mut self, consensus: &mut Consensus) {
         if self.has_unsent_commit(consensus) {
@@ -150,19 +166,20 @@ impl Watches {
         }
     }
 
-    /// Whether [`Self::broadcast_commit`] has work. It may have some after the last write was answered, because a follower
-    /// hears of a commit only when it has acknowledged the entry.
+    /// Returns whether [`Self::broadcast_commit`] has anything to send. This can be true even after the last write got
+    /// its response, because a follower is only sent a commit index once it has acknowledged the entry.
     #[inline]
     pub(in crate::replica::requests) fn has_unsent_commit(&self, consensus: &Consensus) -> bool {
         self.eager_ticks > 0 && consensus.leads() && self.told_commit != consensus.commit_broadcast_version()
     }
 
-    /// Whether this replica, or a follower while it led, was watched in the last minutes.
+    /// Returns whether there was a watch in the last few minutes, either on this replica or on a follower while this
+    /// replica was the leader.
     pub(in crate::replica::requests) fn was_watched(&self) -> bool {
         self.expected_ticks > 0
     }
 
-    /// Lets a request wait that has found no change in this state.
+    /// Parks a watch request that found no changes in the current state.
     pub(super) fn wait_for_changes(
         &mut self,
         mut range: RangeRead,
@@ -171,20 +188,20 @@ impl Watches {
         consensus: &Consensus,
         cx: &mut Context<'_>,
     ) {
-        // A replica that is cut off would report for ever that nothing changes.
+        // A partitioned replica would otherwise keep reporting that nothing has changed.
         if !consensus.has_leader_contact() {
             return cx.reply(range.read.request, Err(isolated_error()));
         }
         let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
-            // The place fits for as long as this process runs, wherever the request moves.
+            // The position stays valid for the lifetime of this process, however far the request advances.
             request.generation = None;
             range.confirmation = ConfirmationState::NotNeeded;
             debug_assert_eq!(self.quiet.revision(), state.revision(), "watches are woken before any range is read");
             return self.quiet.insert(range);
         } else if consensus.leads() {
-            // The place is ahead of the state. Only a proof tells whether the state lags or the place is lost: a leader
-            // gets it by a round, and a follower by its next probe.
+            // The position is ahead of the state. Only a confirmation can show whether the state is lagging or the
+            // position is lost. A leader gets it from a ReadIndex round, and a follower from its next probe.
             let read = Read { consistency: Consistency::Linearizable, ..range.read };
             return reads.waiting.push(Waiter::Read(read));
         } else if range.confirmation == ConfirmationState::NotNeeded {
@@ -193,7 +210,7 @@ impl Watches {
         self.ahead.push(range);
     }
 
-    /// Queues the requests again for which the state has news.
+    /// Requeues the watch requests that may be affected by changes to the state since the last call.
     #[inline]
     pub(super) fn wake(&mut self, queue: &mut VecDeque<RangeRead>, machine: &Machine) {
         let Some(state) = machine.state() else { return };
@@ -204,8 +221,8 @@ impl Watches {
             return;
         }
 
-        // The changed keys don't tell who is concerned if the arc has changed, if an older state was loaded, or if the
-        // history has a gap.
+        // The changed keys don't identify the affected watches if the shard's arc changed, an older state was loaded,
+        // or the history has a gap.
         let needs_keys = self.len() > 0 && has_same_arc && before < now;
         let events = if needs_keys { machine.history.after(before, &KeyRange::default()) } else { None };
         let wakes_all = events.is_none();
@@ -217,7 +234,8 @@ impl Watches {
         }));
     }
 
-    /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
+    /// Requeues the watch requests whose wait has timed out, or fails them if the replica can't confirm that its state
+    /// is recent. Called on every tick.
     pub(super) fn tick(
         &mut self,
         fresh_as_of: Option<Time>,
@@ -232,7 +250,8 @@ impl Watches {
             return;
         }
 
-        // An empty answer says that nothing has changed. Only a replica that knows its state to be recent may say that.
+        // An empty response asserts that nothing has changed, so only a replica whose state is known to be recent may
+        // send one.
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < ISOLATION_TIMEOUT_MICROS);
 
