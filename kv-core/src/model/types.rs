@@ -1,40 +1,41 @@
-//! Ids, indexes, keys and values. Each kind of number has a type of its own, so that two `u64` can't be mixed up.
+//! Basic types: ids, indexes, keys and values. Each kind of number has its own newtype, so that different `u64` values
+//! can't be mixed up.
 //!
-//! Every [`Key`] and [`Value`] is within its bounds, which are checked when it is made.
+//! Every [`Key`] and [`Value`] is within its size limits, which are checked on construction.
 
 use std::{fmt, num::NonZeroU64};
 
 use bytes::Bytes;
 
-/// Longest key, in bytes. A longer one is refused as invalid.
+/// Maximum key size in bytes. Larger keys are rejected as invalid.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
-/// Longest value, in bytes. A longer one is refused as invalid.
+/// Maximum value size in bytes. Larger values are rejected as invalid.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// By how much numbers rise that a cluster gives, when it is recovered from the loss of a majority. The lost nodes may
-/// have given some that nobody knows any more: epochs of rows and ids of replicas. [`crate::model::leap`] has revisions
-/// and map versions.
+/// The amount by which shard epochs and replica ids are bumped when a cluster is recovered from quorum loss. The bump
+/// skips values that the lost nodes may have issued without the survivors' knowledge. See [`crate::model::leap`] for
+/// the corresponding bump of revisions and map versions.
 pub const RECOVERY_BUMP: u64 = 1 << 32;
 
-/// The random name of a stretch of a shard's history, which tells it from others that began with copies of the same
-/// disks. It has 40 bits, and is never 0.
+/// A random, non-zero 40-bit id for a period of a shard's history. It distinguishes histories that diverged after
+/// starting from copies of the same disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
 impl Generation {
-    /// A generation from a random number.
+    /// Derives a generation id from a random number.
     #[must_use]
     pub fn draw(random: u64) -> Self {
         Self((random >> 24).max(1))
     }
 
-    /// The generation that a number stands for; 0 stands for none.
+    /// Converts a raw number to a generation id, mapping 0 to `None`.
     #[must_use]
     pub fn of(number: u64) -> Option<Self> {
         (number != 0).then_some(Self(number))
     }
 
-    /// The number that stands for a generation, or for none.
+    /// Converts an optional generation id to a raw number, mapping `None` to 0.
     #[must_use]
     pub fn number(generation: Option<Self>) -> u64 {
         generation.map_or(0, |generation| generation.0)
@@ -48,7 +49,7 @@ macro_rules! number {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The next number.
+            /// Returns this value plus one.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -75,7 +76,8 @@ number!(/** The id of a replica, also its raft id. Starts at 1, and is never reu
 number!(/** A Raft term. Every shard starts in term 1. */ Term);
 number!(/** An index in a shard's log. Every shard starts as if it had a snapshot at index 1. */ LogIndex);
 number!(
-    /// A version of a shard's state. Each change of a key gets a higher one. 0 stands for an absent key.
+    /// A version of a shard's state. Every change to a key gets a higher revision. Revision 0 means that the key does
+    /// not exist.
     #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
     Revision
 );
@@ -91,55 +93,57 @@ number!(/** A moment on a shard's own clock, which its log carries, in microseco
 number!(/** The id of a user: a random number other than 0. */ UserId);
 
 impl UserId {
-    /// Every caller, while authentication is off.
+    /// The user id of all clients while authentication is disabled.
     pub const NOBODY: Self = Self(0);
-    /// The owner of the sessions that nodes open for themselves, so that no caller can use them.
+    /// The owner of the sessions that nodes open for internal use. Using a reserved id keeps clients from accessing
+    /// those sessions.
     pub const NODE: Self = Self(u64::MAX);
 }
 
 impl RequestId {
-    /// The shell's numbers are below this one. The node numbers its own requests to its replicas from here on.
+    /// The first id reserved for a node's internal requests to its own replicas. The shell (the IO layer around the
+    /// core) only assigns ids below it.
     pub const FIRST_OF_NODE: Self = Self(1 << 63);
 
-    /// The node's own request with this count.
+    /// Returns the id of the node's internal request number `count`.
     #[must_use]
     pub const fn of_node(count: u64) -> Self {
         Self(Self::FIRST_OF_NODE.0 | count)
     }
 
-    /// Whether it is one of the node's own.
+    /// Checks whether this id belongs to a node's internal request.
     #[must_use]
     pub const fn is_of_node(self) -> bool {
         self.0 >= Self::FIRST_OF_NODE.0
     }
 }
 
-/// Monotonic time of one node in microseconds, from a clock that continues while the machine is suspended. Times of
-/// different nodes can't be compared.
+/// A timestamp in microseconds from a node's monotonic clock, which keeps running while the machine is suspended.
+/// Timestamps from different nodes can't be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// Microseconds from `earlier` to `self`; 0 if `earlier` is not earlier.
+    /// Returns the microseconds elapsed from `earlier` to `self`, saturating at 0.
     #[must_use]
     pub const fn micros_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The time `micros` microseconds before this one.
+    /// Returns this time minus `micros` microseconds, saturating at 0.
     #[must_use]
     pub const fn minus_micros(self, micros: u64) -> Self {
         Self(self.0.saturating_sub(micros))
     }
 
-    /// The time `micros` microseconds after this one.
+    /// Returns this time plus `micros` microseconds, saturating on overflow.
     #[must_use]
     pub const fn plus_micros(self, micros: u64) -> Self {
         Self(self.0.saturating_add(micros))
     }
 }
 
-/// The meta shard, which replicates the description of the cluster.
+/// The id of the meta shard, which replicates the cluster's metadata.
 pub const META_SHARD: ShardId = ShardId(0);
 
 macro_rules! wide {
@@ -166,12 +170,12 @@ wide!(/** The id of a cluster: the hash of its founding record. */ ClusterId);
 wide!(/** The id of a data directory: 128 random bits, drawn at first use. A wiped disk gets another. */ Incarnation);
 wide!(/** A digest of a shard's whole state: the sum modulo 2^128 of the hashes of live records and header. */ Digest);
 
-/// A key: 1 byte to 4 KiB.
+/// A key, between 1 byte and 4 KiB in size.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(pub(super) Bytes);
 
 impl Key {
-    /// The key's bytes.
+    /// Returns the key's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
@@ -184,12 +188,12 @@ impl fmt::Debug for Key {
     }
 }
 
-/// A value of up to 1 MiB. It may be empty, which is not the same as a deleted key.
+/// A value of up to 1 MiB. An empty value is allowed, and is distinct from a deleted key.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Value(pub(super) Bytes);
 
 impl Value {
-    /// The value's bytes.
+    /// Returns the value's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
@@ -203,12 +207,12 @@ impl fmt::Debug for Value {
     }
 }
 
-/// The entry of a key: a value, with the revision at which it was written.
+/// A key's value, together with the revision at which it was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The revision of the write.
+    /// The revision at which the value was written.
     pub revision: Revision,
-    /// The value.
+    /// The value stored under the key.
     pub value: Value,
 }
 
@@ -217,36 +221,36 @@ pub struct Entry {
 pub struct Ttl(pub(super) NonZeroU64);
 
 impl Ttl {
-    /// The longest time to live, in milliseconds.
+    /// Maximum time to live, in milliseconds.
     pub const MILLIS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
 
-    /// Its milliseconds.
+    /// Returns the time to live in milliseconds.
     #[must_use]
     pub const fn millis(self) -> u64 {
         self.0.get()
     }
 }
 
-/// The position of a write in its shard's log. It identifies the write when its client later asks whether it became
+/// The position of a write in its shard's Raft log. A client can use it later to check whether the write became
 /// durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
-    /// The shard.
+    /// The shard to which the write was proposed.
     pub shard: ShardId,
-    /// The term in which the write was proposed.
+    /// The Raft term in which the write was proposed.
     pub term: Term,
-    /// The index at which it was proposed.
+    /// The Raft log index at which the write was proposed.
     pub index: LogIndex,
 }
 
-/// When a write is acknowledged.
+/// Determines how durable a write must be before it is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
-    /// After a majority has synced the write and the leader has applied it.
+    /// The write is acknowledged after a quorum has synced it to disk and the leader has applied it.
     #[default]
     Sync,
-    /// Once the leader has it in memory. If that leader crashes or loses its leadership, the last of these writes may
-    /// be lost, within a bound.
+    /// The write is acknowledged as soon as the leader has it in memory. If that leader crashes or loses leadership, a
+    /// bounded amount of the most recent async writes may be lost.
     Async,
 }
 

@@ -1,12 +1,12 @@
-//! Gives each input to the part of the node that it concerns.
+//! Routes each input to the node component that handles it.
 //!
-//! A peer that has greeted rightly may still lie. The node refuses messages that no honest peer sends, and counts them
-//! by their reason: a message about a shard that its sender does not hold, a map that differs from the founding in more
-//! than addresses, an answer to a question that another node was asked. `consensus::validate` judges the messages of
-//! raft.
+//! A peer that completed the handshake may still send invalid messages. The node rejects messages that no correct peer
+//! would send, and counts them by reason. Examples are a message about a shard that the sender has no replica of, a
+//! shard map that differs from the bootstrap map in more than addresses, and a response to a request that was sent to a
+//! different node. Raft messages are validated by `consensus::validate`.
 //!
-//! Invariant: everything that a peer can ask for has a bound. The node reads one piece of a file at a time for each
-//! stream, and stages one offer at a time for each replica. Other bounds are
+//! Invariant: all work that a peer can request is bounded. The node reads one file piece at a time per snapshot stream,
+//! and stages one snapshot offer at a time per replica. The other limits are
 //! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX),
 //! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) and
 //! [`LEADERSHIPS_MAX`](crate::turn::message::LEADERSHIPS_MAX).
@@ -35,7 +35,8 @@ use crate::{
     },
 };
 
-/// Ticks between two checks of levels, of sessions, and of what the meta shard must hear.
+/// The interval in ticks between membership housekeeping runs, which raise feature levels, trim sessions and report to
+/// the meta shard.
 const MEMBERS_TICKS: u64 = 10;
 
 impl Node {
@@ -86,19 +87,22 @@ impl Node {
         }
     }
 
-    /// Pins give their files up before the node refuses a write or lacks the room for a merge.
+    /// Handles a report of free disk space. If space is short, snapshot pins are dropped to free their files before the
+    /// node has to reject writes or runs out of compaction headroom.
     fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
         let lacking = self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
         let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
 
-        // The checkpoint thread closes those files in a moment. Until then the node needs room that is really free.
+        // The checkpoint thread will close the unpinned files shortly. Until then the node needs space that is actually
+        // free, so count no more expected space than is already available.
         let NodeEnvironment { pressure, settings, .. } = &mut self.environment;
         let expected = bytes.saturating_add(freed.unwrap_or(0).min(bytes));
         outputs.extend(pressure.record_disk_free(expected, settings).map(Output::Notice));
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output>) {
-        // A stalled log is noted before the replicas tick, so that its leaders can hand over in this very tick.
+        // Detect a stalled WAL before ticking the replicas, so that leaders can start a leadership transfer in the same
+        // tick.
         let NodeEnvironment { pressure, outbox, settings, .. } = &mut self.environment;
         outputs.extend(pressure.record_sync_wait(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.environment.context(outputs));
@@ -160,7 +164,7 @@ impl Node {
 
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
         let Self { environment, replicas, .. } = self;
-        // Any message shows that the peer is alive, whatever it says.
+        // Any message shows that the peer is alive, regardless of its content.
         environment.health.record_contact(from);
         match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
@@ -214,8 +218,8 @@ impl Node {
             PeerMessage::ClusterTell(fact) => meta::handle_report(from, *fact, replicas, environment.view(), outputs),
             PeerMessage::DiskUsage(usage) => {
                 self.planning.handle_usage_report(from, &usage, replicas, &environment.map);
-                // The settings go back as the answer. A node without a replica of the meta shard gets them in no other
-                // way.
+                // Reply with the cluster settings. This is the only way for a node without a meta shard replica to
+                // receive them.
                 self.setting_sync.send_settings(from, outputs);
             }
             PeerMessage::Settings(told) => {
@@ -237,11 +241,11 @@ impl Node {
         }
     }
 
-    /// A message between two replicas of a group.
+    /// Handles a message between two replicas of a Raft group.
     #[inline]
     fn group_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
-        // The last messages of a dead leader may come after its connection has ended. They would make it the leader
-        // again, and end the election of another.
+        // A dead leader's last messages may arrive after its connection was closed. They would reinstate it as the
+        // leader and interrupt another replica's election.
         if self.environment.health.is_disconnected(from)
             && let PeerMessage::Raft { message, .. } = &message
             && matches!(message.kind, RaftMessageKind::Append | RaftMessageKind::Heartbeat)
@@ -250,7 +254,7 @@ impl Node {
             return;
         }
 
-        // A quiescent replica's stand-in takes an ordinary heartbeat, so that the replica is not woken for it.
+        // Handle an ordinary heartbeat for a quiescent replica without waking the replica.
         if let PeerMessage::Raft { shard, message } = &message
             && self.environment.pressure.allows_quiescence()
             && self.replicas.handle_quiescent_heartbeat(from, *shard, message)
@@ -262,8 +266,8 @@ impl Node {
         let replicas = &mut self.replicas;
         let cx = &mut self.environment.context(outputs);
         match &message {
-            // raft may see a snapshot only after its files have arrived and were verified, so one must come as an
-            // offer.
+            // A snapshot may only be passed to raft-rs after its files were received and verified, so it must arrive as
+            // a snapshot offer.
             PeerMessage::Raft { message, .. } if message.snapshot.is_some() => {
                 let reason = MessageRefusal::SnapshotWithoutOffer;
                 return refuse(from, Some(shard), reason, cx.outputs);
@@ -275,7 +279,8 @@ impl Node {
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);
             }
-            // The replica gets this message too, since a peer without a state changes its verdicts on checkpoints.
+            // The replica also receives this message, because a peer that has no state affects its decisions about
+            // checkpoints.
             &PeerMessage::StateAsk { at_least, at_most, .. } => {
                 self.snapshot_sender.handle_state_request(from, shard, at_least..=at_most, replicas, cx);
             }
@@ -284,7 +289,8 @@ impl Node {
         replicas.work_on(shard, cx, |replica, cx| replica.peer_message(from, message, cx));
     }
 
-    /// The shard that a message is `about`, if both this node and the sender may hold it.
+    /// Returns `about`, the shard that a message refers to, if this node has a replica of it and the sender may have
+    /// one too. Otherwise returns `None`, and the message must be dropped.
     #[inline]
     fn shard_shared_with(
         &mut self,
@@ -296,14 +302,15 @@ impl Node {
         let is_planned_here = |shard| view.map.replicas_of(shard).any(|place| place.node == view.node);
         match about.and_then(|shard| self.replicas.get(shard)) {
             Some(replica) if replica.may_be_on(from, view.map) => return about,
-            // The sender may have joined the group since this node last heard of it.
+            // The sender may have joined the Raft group since this node last updated its shard map.
             Some(_) => {
                 self.map_sync.fetch_also_from(from, view.map);
                 refuse(from, about, MessageRefusal::SenderNotInGroup, outputs);
             }
-            // A replica is created by a `CreateReplica` or a split, never because a message for it came.
+            // Replicas are only created by `CreateReplica` or a split, never because a message for them arrived.
             None if about.is_some_and(is_planned_here) => {}
-            // A node that is being filled may hear of a new replica before its map has the plan.
+            // A node that is being filled may receive messages for a new replica before that replica appears in its
+            // shard map.
             None if view.members().standing(view.node) == Standing::Filling => self.map_sync.fetch_soon(),
             None => refuse(from, about, MessageRefusal::ShardNotHere, outputs),
         }
@@ -321,22 +328,22 @@ impl Node {
             self.planning.record_request(command, &self.environment.map);
         }
 
-        // The steps of a backup go to the node, which keeps the files that they read.
+        // Backup steps are handled by the node, because it retains the files that they read.
         if let Operation::Backup(backup) = &request.operation
             && let (&BackupRequest::Step(cut, step), Some(_)) = (&**backup, self.replicas.get(request.shard))
         {
             return self.backup_step(&request, cut, step, outputs);
         }
 
-        // Only the opening of a snapshot needs a replica. Pins and tables belong to the node.
+        // Only opening a snapshot requires a local replica. Pins and snapshot tables belong to the node.
         if let Operation::Snapshot(operation) = &request.operation
             && (!matches!(**operation, SnapshotRequest::Open(..)) || self.replicas.get(request.shard).is_some())
         {
             return self.snapshot_request(&request, operation, outputs);
         }
 
-        // A transaction with several hash tags may span shards, and the node of its primary shard coordinates it. At
-        // any other node `submit` tells the caller where that shard is.
+        // A transaction with several hash tags may span shards, and is coordinated by the node that has its primary
+        // shard. On any other node, `submit` redirects the client to that shard.
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         match &request.operation {
             Operation::Transact(transaction)
@@ -379,7 +386,7 @@ impl Node {
         Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 
-    /// Refuses an operation for which the cluster is not ready, whichever shard it is for.
+    /// Rejects an operation that the cluster is not ready for, regardless of which shard it targets.
     #[inline]
     fn check_operation(&mut self, operation: &Operation) -> Result<(), Error> {
         let view = self.environment.view();
@@ -396,8 +403,8 @@ impl Node {
         }
         self.peers.check_operation(operation, view.map.map())?;
 
-        // An operator holds the cluster below the level that the operation needs. Without this refusal the caller would
-        // wait for a raise until its deadline.
+        // Reject the operation if an operator is holding the cluster below the required level. Otherwise the client
+        // would wait for a level increase until its deadline.
         let held = view.level();
         if held < Level::NEWEST && operation.level() > held.max(Level::TOPICS) && self.levels.is_held(&self.replicas) {
             let needed = operation.level();
@@ -418,12 +425,12 @@ impl Node {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
 
-        // Files of removed replicas may be deleted, and a table of users may be stored, only once their blocks are
-        // synced.
+        // A removed replica's files may be deleted, and a user table may be stored, only after the corresponding WAL
+        // blocks are synced.
         self.lifecycle.synced(report.number, cx.outputs);
         self.user_sync.synced(report.number, cx.outputs);
 
-        // The log can't free its oldest segment while these shards still have entries in it.
+        // The WAL can't free its oldest segment while these shards still have entries in it.
         for shard in &report.pinned_by {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.force_truncate_log(cx));
         }
@@ -438,7 +445,8 @@ impl Node {
     fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {
         self.environment.outbox.fetches.end(fetch);
         self.snapshots.fetched(fetch);
-        // The replica that began the fetch may have been removed meanwhile, and replaced by another one of its shard.
+        // The replica that started the fetch may have been removed in the meantime, and replaced by another replica of
+        // the same shard.
         if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
             let cx = &mut self.environment.context(outputs);
             self.replicas.work_on(fetch.shard, cx, |replica, cx| replica.fetched(fetch, cx));
@@ -471,8 +479,8 @@ impl Node {
             CheckpointEvent::Offered { stream, .. }
             | CheckpointEvent::OfferFailed { stream }
             | CheckpointEvent::PieceRead { stream, .. } => {
-                // Backups and snapshots read their files by the same jobs. An event for no stream of a backup is a
-                // snapshot's.
+                // Backups and Raft snapshots use the same jobs to read files. An event that matches no backup stream
+                // belongs to a Raft snapshot.
                 let Some(event) = self.backup_files.checkpoint_event(*stream, event, replicas, cx) else { return };
                 return self.snapshot_sender.checkpoint_event(event, replicas, cx);
             }
@@ -493,17 +501,17 @@ impl Node {
             CheckpointEvent::CompactionHeadroom { bytes } => {
                 return self.environment.pressure.disk.record_compaction_bytes(*bytes);
             }
-            // The shell stops the process; nothing may be done on the strength of this disk any more.
+            // The shell will stop the process. Until then, nothing may rely on this disk.
             CheckpointEvent::DiskFailed { .. } => return,
         };
 
-        // The event is routed by its replica, not by its shard: another replica of the shard may have replaced this one
-        // here.
+        // Route the event by replica id rather than by shard, because another replica of the shard may have replaced
+        // this one on the node.
         let Some(shard) = replicas.shard_of(replica) else { return };
         let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
         replicas.work_on(shard, cx, |replica, cx| replica.checkpoint_event(event, cx));
 
-        // Backups and splits copy only confirmed checkpoints, and may have been waiting for this one.
+        // Backups and splits only copy confirmed checkpoints, and may have been waiting for this one.
         if is_confirmed {
             self.backup_files.confirmed(shard, replicas, cx);
             let (splits, mut scope) = self.lend_to_splits(outputs);

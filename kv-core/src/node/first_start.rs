@@ -1,30 +1,31 @@
-//! How the log of a data directory is opened, which depends on what else is in the directory.
+//! Opens or creates a data directory's WAL, depending on which other files exist.
 //!
-//! The log is made before the identity, and the identity is synced before the node sends its first message. So an
-//! identity without a log is damage.
+//! The WAL is created before the identity file, and the identity file is synced before the node sends its first
+//! message. An identity file without a WAL therefore indicates corruption.
 //!
-//! Invariant: a log or a checkpoint without an identity is damage too, not a first start. It has entries that some node
-//! acknowledged, and does not say which node. An operator who has lost that one small file must not lose the rest of
-//! the data for it. Only an empty log may stand alone: an interrupted first start leaves one.
+//! Invariant: a WAL or checkpoint without an identity file is also treated as corruption, not as a first start. It
+//! contains entries that some node acknowledged, but doesn't record which node. An operator who loses that one small
+//! file must not lose the rest of the data as a result. The only exception is an empty WAL, which an interrupted first
+//! start can leave behind.
 
 use crate::storage::{
     disk::{DiskError, LogDisk},
     log::{Log, LogError, LogSettings, record::Recovered},
 };
 
-/// Why a log is not opened.
+/// The reason why a node's WAL could not be opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenLogError {
-    /// The log itself is the reason.
+    /// Opening or creating the WAL itself failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// There is no identity, but something that needs one: `what`, for people.
+    /// The data directory contains data, but its identity file is missing.
     #[error(
         "the data directory holds {what} but its file `identity` is missing; if the file was moved away, put that very \
          file back"
     )]
     WithoutIdentity {
-        /// The files that are there.
+        /// A human-readable description of the data that was found.
         what: &'static str,
     },
 }
@@ -35,10 +36,10 @@ impl From<DiskError> for OpenLogError {
     }
 }
 
-/// Opens the log of a directory, or makes it if this is its first start.
+/// Opens a data directory's WAL, or creates it on the node's first start.
 ///
 /// # Errors
-/// If something is damaged or missing, nothing having been changed; or if the disk fails.
+/// Fails without modifying anything if files are corrupt or missing. Also fails on disk errors.
 pub fn open_log<D: LogDisk>(
     mut disk: impl FnMut() -> Result<D, DiskError>,
     settings: LogSettings,
@@ -57,7 +58,7 @@ pub fn open_log<D: LogDisk>(
         made => return Ok((made?, Recovered::default())),
     }
 
-    // A first start that was interrupted leaves a log without an identity. That is harmless only if the log is empty.
+    // An interrupted first start leaves a WAL without an identity file. That is only harmless if the WAL is empty.
     let (log, recovered) = Log::open(disk()?, settings)?;
     if recovered != Recovered::default() {
         return Err(OpenLogError::WithoutIdentity { what: "a log that is in use" });

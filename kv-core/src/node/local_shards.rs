@@ -1,4 +1,4 @@
-//! The way of a request to the replica of its shard, for clients and for the node's own requests alike.
+//! Routes client requests and the node's internal requests to the local replica of their shard.
 
 use super::{
     environment::view::NodeView,
@@ -14,8 +14,8 @@ use crate::{
     turn::{Context, io::Request},
 };
 
-/// What it takes to reach a shard from this node: the replicas here, the peers that it hears, and a newer map on
-/// demand.
+/// The node state that is needed to route a request to a shard: the local replicas, the peers' connection state, and a
+/// way to fetch a newer shard map.
 pub(super) struct LocalShards<'a> {
     pub(super) replicas: &'a mut Replicas,
     pub(super) peers: &'a Peers,
@@ -23,7 +23,8 @@ pub(super) struct LocalShards<'a> {
 }
 
 impl LocalShards<'_> {
-    /// Gives a request to its replica, or says where the shard is. It is answered now, or later, exactly once.
+    /// Submits a request to the local replica of its shard, or redirects the client if there is no such replica. The
+    /// request gets exactly one reply, either immediately or later.
     #[inline]
     pub(super) fn submit(&mut self, request: Request, cx: &mut Context<'_>) {
         if self.replicas.get(request.shard).is_some() {
@@ -42,7 +43,8 @@ impl LocalShards<'_> {
                 Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} does not stand on this node"))
                     .with(|detail| (detail.row, detail.leader) = (Some(row), leader))
             }
-            // The shard may have been split off since this node got its map. Only shards of the founding have epoch 1.
+            // The shard may have been created by a split since this node got its shard map. Only shards created at
+            // bootstrap have epoch 1.
             None if epoch.map_or(view.level() >= Level::MEMBERS, |epoch| epoch > Epoch(1)) => {
                 self.map_sync.fetch_soon();
                 Error::not_applied(ErrorKind::NoQuorum, format!("this node does not know shard {shard} yet"))

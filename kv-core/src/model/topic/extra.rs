@@ -1,5 +1,5 @@
-//! The record beside a partition's head: the options that level 4 adds, and the counts of all that waits in keys of
-//! its own. A partition that has never needed it has none.
+//! The `extra` record, which supplements a partition's head. It holds the options introduced in level 4, and counts the
+//! messages and retries that wait in separate keys. The record is only created once a partition needs it.
 
 use std::ops::Range;
 
@@ -15,19 +15,20 @@ use crate::model::{
 };
 
 const EXTRA_FORMAT: u32 = u32::from_le_bytes(*b"\xffTX1");
-/// The longest window of deduplication; a longer one is refused.
+/// Maximum deduplication window, in milliseconds. Longer windows are rejected.
 const DEDUP_MILLIS_MAX: u64 = 24 * 3_600 * 1_000;
-/// Most return queues of removed groups. Each command drains the newest, faster than groups can fill others.
+/// Maximum number of return queues left over from removed consumer groups. Every command drains the newest one, faster
+/// than groups can fill other queues.
 const RETIRED_MAX: usize = 1_024;
 
-/// The options of a topic that can change, beside its limits.
+/// The retry backoff and deduplication options of a topic. Like the topic's limits, they can be changed after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// The pause after the first failed attempt. It doubles with each further one.
+    /// The retry delay after the first failed delivery attempt. The delay doubles with each subsequent failure.
     pub backoff_min: Ttl,
-    /// The longest such pause.
+    /// The upper bound on the retry delay.
     pub backoff_max: Ttl,
-    /// The time for which a partition remembers a deduplication id.
+    /// How long a partition retains a deduplication id.
     pub dedup_window: Ttl,
 }
 
@@ -39,10 +40,10 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Checks its bounds.
+    /// Validates the options.
     ///
     /// # Errors
-    /// `Invalid` if it is out of them.
+    /// Returns `Invalid` if `backoff_min` exceeds `backoff_max`, or if the deduplication window is longer than one day.
     pub fn check(&self) -> Result<(), Error> {
         if self.backoff_min.millis() > self.backoff_max.millis() {
             return Err(Error::invalid("the first pause of a backoff must not be longer than its longest"));
@@ -53,7 +54,7 @@ impl Tuning {
         Ok(())
     }
 
-    /// The pause after so many failed attempts.
+    /// Returns the retry delay after `attempts` failed deliveries, using capped exponential backoff.
     #[must_use]
     pub fn backoff(&self, attempts: u32) -> Ttl {
         let factor = 2_u64.saturating_pow(attempts.saturating_sub(1));
@@ -73,12 +74,12 @@ impl Tuning {
     }
 }
 
-/// A number of messages, with their bytes.
+/// The count and total size of a set of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageTotals {
-    /// The messages.
+    /// Number of messages.
     pub count: u64,
-    /// Their bytes.
+    /// Total size of the messages, in bytes.
     pub bytes: u64,
 }
 
@@ -97,17 +98,18 @@ impl MessageTotals {
     }
 }
 
-/// The retries of one group that are due, and wait for a place among its pending deliveries.
+/// A consumer group's queue of retries that are due, and are waiting for a free slot among the group's pending
+/// deliveries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReturnQueue {
-    /// The id of the group. A group that is removed and added again gets another.
+    /// The id of the consumer group that owns the queue. A group that is removed and re-added gets a new id.
     pub group_id: u64,
-    /// The positions of its entries. A purge may leave gaps.
+    /// The range of positions that the queue's entries occupy. A purge may leave gaps in it.
     pub positions: Range<u64>,
 }
 
 impl ReturnQueue {
-    /// The number of its positions.
+    /// Returns the number of positions in the queue, including any gaps left by a purge.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.positions.end - self.positions.start
@@ -138,51 +140,52 @@ impl ReturnQueue {
     }
 }
 
-/// The state of a group that its own record has no room for.
+/// Additional consumer group state that is not part of the `Group` record's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupExtra {
-    /// The group.
+    /// The consumer group's name.
     pub name: Name,
-    /// Whether a new message goes first the next time that it competes with a retry.
+    /// Whether a new message takes priority the next time that both a new message and a retry are ready for delivery.
     pub new_goes_first: bool,
-    /// The number of its retries in timers and in its return queue.
+    /// Number of the group's retries that are waiting in timers or in its return queue.
     pub retries: u64,
-    /// Its return queue.
+    /// The group's queue of retries that are due.
     pub returns: ReturnQueue,
 }
 
-/// The further options and counts of a partition.
+/// The options and counters of a topic partition that are not part of its head record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extra {
-    /// The id of the topic, as in its head.
+    /// The topic's id, which must match the id in the partition's head.
     pub topic_id: u64,
-    /// The options that can change.
+    /// The topic's retry backoff and deduplication options.
     pub tuning: Tuning,
-    /// Whether a group gets one message at a time, in their order.
+    /// Whether each consumer group receives one message at a time, in offset order.
     pub is_ordered: bool,
-    /// The next number for a timer, or the next id for a group.
+    /// The next unused number. Timer numbers and group ids are both allocated from this counter.
     pub counter: u64,
-    /// The messages that wait in timers.
+    /// Count and size of the delayed messages that are waiting in timers.
     pub delayed: MessageTotals,
-    /// The stored messages that the head does not name: those in [pages](super::Page), and those that level 4 has parked.
-    /// It has only the bytes of the latter, since the head counts the others.
+    /// Totals for the stored messages whose offsets the head does not list: messages listed in [pages](super::Page),
+    /// and messages that level 4 parked (unlisted while a retry waits). `count` covers both kinds. `bytes` covers only
+    /// parked messages, because the head already counts the bytes of the paged ones.
     pub parked: MessageTotals,
-    /// The number of all retries in timers and return queues, also of removed groups.
+    /// Total number of retries in timers and return queues, including those of removed groups.
     pub retries: u64,
-    /// The groups that have needed an entry.
+    /// Additional per-group state. A consumer group only gets an entry once it needs one.
     pub groups: Vec<GroupExtra>,
-    /// The return queues of removed groups, which sweeps drain.
+    /// The return queues of removed groups, which sweeps drain over time.
     pub retired: Vec<ReturnQueue>,
 }
 
 impl Extra {
-    /// The entry of a group.
+    /// Returns the additional state of the consumer group `name`, if there is any.
     #[must_use]
     pub fn group(&self, name: &Name) -> Option<&GroupExtra> {
         self.groups.iter().find(|group| group.name == *name)
     }
 
-    /// The same, which it adds if the group has none.
+    /// Returns the additional state of the consumer group `name`, creating it if necessary.
     pub(crate) fn group_mut(&mut self, name: &Name) -> &mut GroupExtra {
         let at = self.groups.iter().position(|group| group.name == *name).unwrap_or_else(|| {
             let returns = ReturnQueue { group_id: self.next_number(), positions: 0..0 };
@@ -192,12 +195,13 @@ impl Extra {
         &mut self.groups[at]
     }
 
-    /// The group with this id, unless it was removed.
+    /// Returns the state of the consumer group with the given id, or `None` if the group was removed.
     pub(crate) fn group_with_id(&mut self, group_id: u64) -> Option<&mut GroupExtra> {
         self.groups.iter_mut().find(|group| group.returns.group_id == group_id)
     }
 
-    /// Forgets a group. Its timers stay until they fire, and then find no group with their id.
+    /// Removes a consumer group, and moves its return queue to `retired` unless the queue is empty. The group's timers
+    /// remain until they fire, at which point their group id no longer matches any group.
     pub(crate) fn retire(&mut self, name: &Name) {
         let Some(at) = self.groups.iter().position(|group| group.name == *name) else { return };
         let returns = self.groups.remove(at).returns;
@@ -209,24 +213,24 @@ impl Extra {
         self.counter - 1
     }
 
-    /// An upper bound on the timers that the partition has ever had.
+    /// Returns an upper bound on the number of timers ever created in the partition.
     #[must_use]
     pub fn timers_created_max(&self) -> u64 {
         self.counter.saturating_sub(self.groups.len() as u64)
     }
 
-    /// The messages that count for the limits, although the head does not name them.
+    /// Returns the totals of the messages that count towards the partition's limits but are not listed in its head.
     #[must_use]
     pub fn outside_head(&self) -> MessageTotals {
         self.delayed.plus(self.parked)
     }
 
-    /// Whether its record would decode again.
+    /// Checks whether the record is within the size limits that decoding enforces.
     pub(crate) fn is_within_bounds(&self) -> bool {
         self.groups.len() <= GROUPS_MAX && self.retired.len() <= RETIRED_MAX
     }
 
-    /// Its record.
+    /// Encodes the value to store under the partition's `extra` key.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(64);
@@ -250,19 +254,20 @@ impl Extra {
         out
     }
 
-    /// Reads the record of a topic. If there is none, or it is of another topic, all has its default.
+    /// Decodes the `extra` record of the topic `topic_id`. Returns the defaults if `entry` is `None` or belongs to
+    /// another topic.
     ///
     /// # Errors
-    /// If the entry is no such record.
+    /// Fails if the entry is not a valid `extra` record.
     pub fn of_topic(topic_id: u64, entry: Option<Entry>) -> Decoded<Self> {
         let stored = entry.map(Self::decode).transpose()?;
         Ok(stored.filter(|extra| extra.topic_id == topic_id).unwrap_or_else(|| Self { topic_id, ..Self::default() }))
     }
 
-    /// Reads a record.
+    /// Decodes a partition's `extra` record.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the entry is not a valid `extra` record.
     pub fn decode(entry: Entry) -> Decoded<Self> {
         let amount = |reader: &mut Reader| Ok(MessageTotals { count: number(reader)?, bytes: number(reader)? });
         let group = |reader: &mut Reader| {
@@ -290,7 +295,8 @@ impl Extra {
     }
 }
 
-/// Only the numbers of a forged record can grow to the bound. They stop there, so that the record stays readable.
+/// Writes `number` as a varint, clamped to `NUMBER_MAX` so that the record can still be decoded. Only the numbers in a
+/// forged record can reach that bound.
 pub(super) fn put_number(out: &mut Vec<u8>, number: u64) {
     put_varint(out, number.min(NUMBER_MAX));
 }

@@ -1,4 +1,4 @@
-//! The records that list the stored offsets for which a head has no room.
+//! Overflow pages and their index. Pages list the stored offsets that don't fit in a partition's head.
 
 use super::{
     extra::put_number,
@@ -11,43 +11,46 @@ use crate::model::{
     types::Entry,
 };
 
-/// The number of consecutive offsets that one page covers.
+/// Number of consecutive offsets covered by one page.
 const PAGE_OFFSETS: u64 = 8_192;
-/// Most pages of a partition, since each command reads their index. Further offsets stay in the head.
+/// Maximum number of offset pages per partition, limited because every command reads the page index. Offsets that would
+/// need more pages stay in the head.
 pub(crate) const PAGES_MAX: usize = 8_192;
 
-/// The pages of a partition, and the progress of work that takes several commands. Most partitions have no index.
+/// The index of a partition's offset pages. It also records the progress of cleanup work that spans several commands.
+/// Most partitions have no index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Index {
-    /// The number of each page and the count of its offsets, ascending by number. No page is empty.
+    /// One `(page number, offset count)` pair per page, sorted by page number. Pages are never empty.
     pub pages: Vec<(u64, u64)>,
-    /// The running sweep goes on at this offset.
+    /// The offset at which the sweep in progress resumes.
     pub swept: u64,
-    /// While a search for parked messages runs: none is left from this offset on.
+    /// The progress of the search for parked messages, if one is running. No parked messages remain at or above this
+    /// offset.
     pub searched: Option<u64>,
 }
 
 impl Index {
-    /// The number of offsets in all pages.
+    /// Returns the total number of offsets in all pages.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.pages.iter().map(|(_, count)| count).sum()
     }
 
-    /// The number of offsets in the pages that follow the page of this offset.
+    /// Returns the number of offsets in the pages after the one that covers `offset`.
     #[must_use]
     pub fn count_after(&self, offset: u64) -> u64 {
         self.pages_from(Page::number_of(offset) + 1).iter().map(|(_, count)| count).sum()
     }
 
-    /// The number of the page that covers an offset, if that page exists.
+    /// Returns the number of the page that covers `offset`, or `None` if that page does not exist.
     #[must_use]
     pub fn page_of(&self, offset: u64) -> Option<u64> {
         let number = Page::number_of(offset);
         self.find(number).is_ok().then_some(number)
     }
 
-    /// The pages from this number on.
+    /// Returns the index entries of the pages numbered `number` or higher.
     pub(crate) fn pages_from(&self, number: u64) -> &[(u64, u64)] {
         &self.pages[self.find(number).unwrap_or_else(|at| at)..]
     }
@@ -65,10 +68,11 @@ impl Index {
         self.pages.binary_search_by_key(&number, |(number, _)| *number)
     }
 
-    /// Reads the record of a topic. If there is none, or it is of another topic, the index is empty.
+    /// Decodes the page index of the topic `topic_id`. Returns an empty index if `entry` is `None` or belongs to
+    /// another topic.
     ///
     /// # Errors
-    /// If the entry is no such record.
+    /// Fails if the entry is not a valid index record.
     pub fn of_topic(topic_id: u64, entry: Option<Entry>) -> Decoded<Self> {
         own_or_empty(topic_id, entry)
     }
@@ -98,21 +102,23 @@ impl Record for Index {
     }
 }
 
-/// Stored offsets that the head does not name. All have the same [page number](Self::number_of).
+/// An overflow page of stored message offsets that are not listed in the partition's head. All offsets in a page have
+/// the same [page number](Self::number_of).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page(pub Offsets);
 
 impl Page {
-    /// The number of the page that covers an offset.
+    /// Returns the number of the page that covers `offset`.
     #[must_use]
     pub fn number_of(offset: u64) -> u64 {
         offset / PAGE_OFFSETS
     }
 
-    /// Reads the record of a topic. If there is none, or it is of another topic, the page is empty.
+    /// Decodes an offset page of the topic `topic_id`. Returns an empty page if `entry` is `None` or belongs to another
+    /// topic.
     ///
     /// # Errors
-    /// If the entry is no such record.
+    /// Fails if the entry is not a valid page record.
     pub fn of_topic(topic_id: u64, entry: Option<Entry>) -> Decoded<Self> {
         own_or_empty(topic_id, entry)
     }
@@ -126,7 +132,8 @@ impl Record for Page {
     }
 
     fn take(reader: &mut Reader) -> Decoded<Self> {
-        // A page takes about a byte for each offset that it covers, at worst. A command may read hundreds of pages.
+        // Reject oversized pages early, because a command may read hundreds of pages. A valid page takes at worst about
+        // one byte per offset that it covers.
         if reader.remaining() as u64 > 2 * PAGE_OFFSETS {
             return Err(CodecError("a page within bounds"));
         }

@@ -1,4 +1,4 @@
-//! The names of topics and groups, and the keys of a partition.
+//! Topic and consumer group names, and the key layout of a topic partition.
 
 use std::fmt;
 
@@ -6,24 +6,24 @@ use bytes::Bytes;
 
 use crate::model::{error::Error, types::Key};
 
-/// The beginning of the keys of all topics.
+/// The key prefix shared by all topics.
 pub const TOPICS: &str = "topics/";
-/// Most partitions of a topic, so that one transaction creates them all.
+/// Maximum number of partitions per topic, small enough that a single transaction can create them all.
 pub const PARTITIONS_MAX: u32 = 64;
 const NAME_BYTES_MAX: usize = 128;
 const HEAD: &[u8] = b"head";
-/// Each number in a key has so many digits, so that keys are in the order of their numbers.
+/// Numbers in keys are zero-padded to this many digits, so that the keys sort in numeric order.
 const DIGITS: usize = 20;
 
-/// The name of a topic or a group: 1 to 128 letters, digits, dots, dashes and underscores.
+/// The name of a topic or consumer group: 1 to 128 ASCII letters, digits, dots, dashes and underscores.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name(Bytes);
 
 impl Name {
-    /// Checks a name.
+    /// Validates a topic or consumer group name.
     ///
     /// # Errors
-    /// `Invalid` if it is none.
+    /// Returns `Invalid` if `name` is not a valid name.
     pub fn new(name: impl Into<Bytes>) -> Result<Self, Error> {
         let name = name.into();
         if is_name(&name) {
@@ -35,7 +35,7 @@ impl Name {
         )))
     }
 
-    /// Its text.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).expect("a name is ASCII")
@@ -54,68 +54,71 @@ impl fmt::Display for Name {
     }
 }
 
-/// No URL can have `.` or `..` as a part of its path.
+/// Checks whether `name` is a valid topic or group name. `.` and `..` are excluded because they can't be used as URL
+/// path segments.
 fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"." | b"..")
         && (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
-/// The role of a key in its partition. The [module](super) has a table of them.
+/// The kind of record stored under one of a topic partition's keys. See the [module](super) documentation for the key
+/// layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyKind {
-    /// The head.
+    /// The partition's head record.
     Head,
-    /// The message with this offset.
+    /// The message at the given offset.
     Message(u64),
-    /// A group.
+    /// The progress record of a consumer group.
     Group,
-    /// The further options and counts.
+    /// The partition's `Extra` record, which holds additional options and counters.
     Extra,
-    /// A timer, or an entry of a return queue.
+    /// A timer or a return queue entry, which holds a delayed message or a retry.
     Slot(Slot),
-    /// The pin of the message with this offset.
+    /// The pin that keeps the message at the given offset stored while retries are waiting.
     Pin(u64),
-    /// A deduplication id.
+    /// The stored result of a publish with a deduplication id.
     Id,
-    /// The reasons of a group's dead messages.
+    /// The failure reasons of a consumer group's dead-lettered messages.
     Reasons,
-    /// The key that keeps the shard's time running.
+    /// An empty key whose deadline keeps the shard's clock running.
     Clock,
-    /// The index of the pages.
+    /// The index of the partition's offset pages.
     Index,
-    /// The page of stored offsets with this number.
+    /// The page of stored offsets with the given page number.
     Page(u64),
 }
 
-/// The place in which a delayed message or a retry waits.
+/// Identifies the key in which a delayed message or a retry is waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slot {
-    /// A timer.
+    /// A timer, whose key expires when the delayed message or retry is due.
     Timer {
-        /// Timers with one deadline fire in the order of their numbers.
+        /// The timer's sequence number. Timers with the same deadline fire in this order.
         number: u64,
-        /// The bytes of its message, so that a leader can bound an expiry without reading values. A retry has 0.
+        /// The size of the delayed message in bytes, or 0 for a retry. It is part of the key so that the leader can
+        /// limit the size of an expiry batch without reading values.
         bytes: u64,
     },
-    /// An entry of a return queue.
+    /// An entry in a consumer group's return queue, which holds the retries that are due.
     Return {
-        /// The id of the group.
+        /// The id of the consumer group that owns the queue.
         group_id: u64,
-        /// Its place in the queue.
+        /// The entry's position in the return queue.
         position: u64,
     },
 }
 
-/// One partition of a topic, by the key of its head.
+/// A topic partition, identified by the key of its head record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Partition(Key);
 
 impl Partition {
-    /// The partition with this number, from 0.
+    /// Returns partition `number` of `topic`. Partitions are numbered from 0.
     ///
     /// # Errors
-    /// `Invalid` if no topic has so many.
+    /// Returns `Invalid` if `number` is not below `PARTITIONS_MAX`.
     pub fn new(topic: &Name, number: u32) -> Result<Self, Error> {
         if number >= PARTITIONS_MAX {
             return Err(Error::invalid(format!("a topic has at most {PARTITIONS_MAX} partitions, counted from 0")));
@@ -125,13 +128,14 @@ impl Partition {
         Ok(Self(Key([TOPICS.as_bytes(), &topic.0, b"/{", &topic.0, b"/", digits, b"}", HEAD].concat().into())))
     }
 
-    /// The partition whose head has this key.
+    /// Returns the partition whose head is stored under `key`, or `None` if `key` is not a head key.
     #[must_use]
     pub fn of_head(key: Bytes) -> Option<Self> {
         parse(&key).is_some_and(|(_, _, rest)| rest == HEAD).then_some(Self(Key(key)))
     }
 
-    /// The partition and the role of a key.
+    /// Parses `key` into its partition and the kind of record that it stores. Returns `None` if it is not a partition's
+    /// key.
     #[must_use]
     pub fn of_key(key: &[u8]) -> Option<(Self, KeyKind)> {
         let (_, _, rest) = parse(key)?;
@@ -140,57 +144,57 @@ impl Partition {
         Some((Self(Key(head.into())), kind))
     }
 
-    /// The partition and the offset of the message with this key.
+    /// Parses a message key into its partition and offset. Returns `None` for any other key.
     #[must_use]
     pub fn of_message(key: &[u8]) -> Option<(Self, u64)> {
         let (partition, KeyKind::Message(offset)) = Self::of_key(key)? else { return None };
         Some((partition, offset))
     }
 
-    /// Whether this is the key of a group, whose changes have no value.
+    /// Checks whether `key` is a consumer group's key. Change events for these keys carry no value.
     #[must_use]
     pub fn is_group(key: &[u8]) -> bool {
         parse(key).is_some_and(|(_, _, rest)| rest.starts_with(b"g/"))
     }
 
-    /// Its topic and its number.
+    /// Returns the topic name and the partition number.
     #[must_use]
     pub fn name(&self) -> (Name, u32) {
         let (topic, number, _) = parse(self.0.as_bytes()).expect("the key was checked");
         (Name(self.0.as_bytes().slice_ref(topic)), number)
     }
 
-    /// The beginning of all its keys.
+    /// Returns the prefix shared by all of the partition's keys.
     #[must_use]
     pub fn prefix(&self) -> &[u8] {
         &self.0.as_bytes()[..self.0.as_bytes().len() - HEAD.len()]
     }
 
-    /// The key of its head.
+    /// Returns the key of the partition's head record.
     #[must_use]
     pub fn head(&self) -> &Key {
         &self.0
     }
 
-    /// The key of a message.
+    /// Returns the key of the message at `offset`.
     #[must_use]
     pub fn message(&self, offset: u64) -> Key {
         self.key(b"m/", &digits(offset))
     }
 
-    /// The key of a group.
+    /// Returns the key of a consumer group's progress record.
     #[must_use]
     pub fn group(&self, group: &Name) -> Key {
         self.key(b"g/", &group.0)
     }
 
-    /// The key of its further options and counts.
+    /// Returns the key of the partition's `Extra` record, which holds additional options and counters.
     #[must_use]
     pub fn extra(&self) -> Key {
         self.key(b"extra", b"")
     }
 
-    /// The key of a timer, or of an entry of a return queue.
+    /// Returns the key of a timer or return queue entry.
     #[must_use]
     pub fn slot(&self, slot: Slot) -> Key {
         match slot {
@@ -201,31 +205,32 @@ impl Partition {
         }
     }
 
-    /// The beginnings of the keys of its timers, and of its return queues. A retry passes them in this order.
+    /// Returns the key prefixes of the partition's timers and of its return queues, in the order in which a retry moves
+    /// through them.
     #[must_use]
     pub fn slot_prefixes(&self) -> [Key; 2] {
         [self.key(b"t/", b""), self.key(b"q/", b"")]
     }
 
-    /// The key of a message's pin.
+    /// Returns the key of the pin that keeps the message at `offset` stored for waiting retries.
     #[must_use]
     pub fn pin(&self, offset: u64) -> Key {
         self.key(b"p/", &digits(offset))
     }
 
-    /// The key of the reasons of a group's dead messages.
+    /// Returns the key that stores the failure reasons of a consumer group's dead-lettered messages.
     #[must_use]
     pub fn reasons(&self, group: &Name) -> Key {
         self.key(b"f/", &group.0)
     }
 
-    /// The key of the index of its pages.
+    /// Returns the key of the index of the partition's offset pages.
     #[must_use]
     pub fn index(&self) -> Key {
         self.key(b"index", b"")
     }
 
-    /// The key of a page of stored offsets.
+    /// Returns the key of the page of stored offsets with the given page number.
     #[must_use]
     pub fn page(&self, number: u64) -> Key {
         self.key(b"s/", &digits(number))
@@ -244,7 +249,7 @@ impl Partition {
     }
 }
 
-/// The role of a key, from all that follows its hash tag.
+/// Determines the kind of a partition key from `rest`, the part after its hash tag.
 fn kind_of(rest: &[u8]) -> Option<KeyKind> {
     Some(match rest {
         HEAD => KeyKind::Head,
@@ -281,7 +286,7 @@ fn digits(mut number: u64) -> [u8; DIGITS] {
 }
 
 fn number_of(digits: &[u8]) -> Option<u64> {
-    // `parse` accepts a sign, which would give one number two keys.
+    // `str::parse` accepts a leading `+`, which would let two different keys represent the same number.
     if digits.len() != DIGITS || digits[0] == b'+' {
         return None;
     }
@@ -293,7 +298,7 @@ fn numbers_of(text: &[u8], separator: &[u8]) -> Option<(u64, u64)> {
     number_of(first).zip(number_of(rest.strip_prefix(separator)?))
 }
 
-/// The topic and the partition of a key, and all that follows its hash tag.
+/// Splits a key into the topic name, the partition number and the part after the hash tag.
 fn parse(key: &[u8]) -> Option<(&[u8], u32, &[u8])> {
     let rest = key.strip_prefix(TOPICS.as_bytes())?;
     let (topic, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'/')?);

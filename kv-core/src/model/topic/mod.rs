@@ -1,26 +1,28 @@
-//! Topics: ordered messages in ordinary keys, so that splits, moves, rights and backups need not know of them.
+//! Topics: ordered sequences of messages. They are stored in ordinary keys, so shard splits, replica moves, permissions
+//! and backups need no special handling for them.
 //!
-//! `topics/T/settings` has the topic's random id and its number of partitions. Only clients read it. All keys of the
-//! partition P begin with `topics/T/{T/P}`, whose hash tag keeps them in one shard:
+//! The key `topics/T/settings` holds the topic's random id and its partition count, and is only read by clients. All
+//! keys of partition P start with `topics/T/{T/P}`, so the hash tag keeps them in one shard:
 //!
 //! | key | value | level |
 //! |---|---|---|
-//! | `head` | the [`Head`]: the partition's limits, its groups, and the offsets that it stores | 3 |
-//! | `m/OFFSET` | a message. The core does not look into it | 3 |
-//! | `g/GROUP` | a [`Group`]: its next offset, and its deliveries that are not settled | 3 |
-//! | `extra` | the [`Extra`]: further options, and the counts of all that waits outside head and groups | 4 |
-//! | `t/NUMBER-BYTES` | a [`Timer`], whose key expires when its message or its retry is due | 4 |
-//! | `q/ID/POSITION` | a [`Retry`] that is due, in the return queue of its group | 4 |
-//! | `p/OFFSET` | the [`Pin`] by which retries keep a message | 4 |
-//! | `i/ID` | the result of the first publish with a deduplication id, until its window ends | 4 |
-//! | `f/GROUP` | the [`DeadLetterReasons`] for which messages are dead | 4 |
-//! | `clock` | nothing. Its deadline makes the replicas preserve the shard's time | 4 |
-//! | `s/NUMBER` | a [`Page`] of stored offsets for which the head has no room | 5 |
-//! | `index` | the [`Index`] of those pages | 5 |
+//! | `head` | the [`Head`]: the partition's limits, consumer groups and stored offsets | 3 |
+//! | `m/OFFSET` | a message, which is opaque to the core | 3 |
+//! | `g/GROUP` | a [`Group`]: a consumer group's next offset and unsettled deliveries | 3 |
+//! | `extra` | the [`Extra`]: more options, and counts of what waits outside the head and the groups | 4 |
+//! | `t/NUMBER-BYTES` | a [`Timer`], whose key expires when its message or retry is due | 4 |
+//! | `q/ID/POSITION` | a [`Retry`] that is due, in its group's return queue | 4 |
+//! | `p/OFFSET` | the [`Pin`] that keeps a message stored for waiting retries | 4 |
+//! | `i/ID` | the result of the first publish with a deduplication id, until the window expires | 4 |
+//! | `f/GROUP` | the [`DeadLetterReasons`] of a group's dead-lettered messages | 4 |
+//! | `clock` | empty; its deadline makes the replicas preserve the shard's time | 4 |
+//! | `s/NUMBER` | a [`Page`] of stored offsets that don't fit in the head | 5 |
+//! | `index` | the [`Index`] of the pages | 5 |
 //!
-//! Clients of level 3 read heads, groups and messages, so these keep their formats.
+//! Level 3 clients read heads, groups and messages directly, so the formats of those records must not change.
 //!
-//! A [`TopicCommand`] travels as a part of a transaction. The layer `topics` has the rules by which it changes these keys.
+//! A [`TopicCommand`] is submitted as part of a transaction. The `topics` module defines how each command changes these
+//! keys.
 
 mod command;
 mod cursor;

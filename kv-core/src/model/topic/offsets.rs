@@ -1,7 +1,7 @@
-//! A set of offsets, as ranges.
+//! A set of message offsets, stored as ranges.
 //!
-//! A queue deletes each message when it is settled, so one dead message may be followed by millions of absent ones.
-//! With ranges, nobody has to look those up.
+//! A queue deletes each message once it is settled, so a single dead-lettered message may be followed by millions of
+//! deleted ones. Ranges make it possible to skip those without looking them up.
 
 use std::ops::Range;
 
@@ -9,43 +9,43 @@ use smallvec::SmallVec;
 
 use crate::model::codec::{CodecError, Reader, put_varint};
 
-/// No offset, and no other count in a record, is above this. So no sum of two overflows.
+/// Upper bound on offsets and all other counters in a topic record, chosen so that adding two of them cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// Ascending ranges of offsets. None is empty, and none touches the next.
+/// A set of message offsets, stored as sorted, non-empty ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offsets(SmallVec<[Range<u64>; 2]>);
 
 impl Offsets {
-    /// The offsets from this one on, ascending.
+    /// Iterates in ascending order over the offsets at or above `offset`.
     pub fn from(&self, offset: u64) -> impl Iterator<Item = u64> + use<'_> {
         self.ranges_from(offset).flatten()
     }
 
-    /// Their number.
+    /// Returns the number of offsets at or above `offset`.
     #[must_use]
     pub fn count_from(&self, offset: u64) -> u64 {
         self.ranges_from(offset).map(|range| range.end - range.start).sum()
     }
 
-    /// The number of all offsets.
+    /// Returns the number of offsets in the set.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count_from(0)
     }
 
-    /// The lowest offset.
+    /// Returns the lowest offset, or `None` if the set is empty.
     #[must_use]
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|range| range.start)
     }
 
-    /// The highest offset.
+    /// Returns the highest offset, or `None` if the set is empty.
     pub(crate) fn last(&self) -> Option<u64> {
         self.0.last().map(|range| range.end - 1)
     }
 
-    /// The highest offset below this one that it does not have.
+    /// Returns the highest offset below `end` that is not in the set.
     pub(crate) fn last_absent_below(&self, end: u64) -> Option<u64> {
         let offset = end.checked_sub(1)?;
         match self.0.get(self.place(offset)) {
@@ -58,13 +58,13 @@ impl Offsets {
         self.0.len()
     }
 
-    /// Whether it has this offset.
+    /// Checks whether the set contains `offset`.
     #[must_use]
     pub fn contains(&self, offset: u64) -> bool {
         self.0.get(self.place(offset)).is_some_and(|range| range.start <= offset)
     }
 
-    /// Adds an offset that it does not have.
+    /// Inserts `offset`, which must not already be in the set.
     pub(crate) fn insert(&mut self, offset: u64) {
         debug_assert!(!self.contains(offset), "an offset is added once");
         let at = self.place(offset);
@@ -77,7 +77,7 @@ impl Offsets {
         }
     }
 
-    /// Removes an offset, and returns whether it was there.
+    /// Removes `offset` from the set. Returns whether it was present.
     pub(crate) fn remove(&mut self, offset: u64) -> bool {
         let at = self.place(offset);
         let Some(range) = self.0.get_mut(at).filter(|range| range.start <= offset) else { return false };
@@ -93,14 +93,14 @@ impl Offsets {
         true
     }
 
-    /// Removes the chosen ranges, and returns them.
+    /// Removes and returns the ranges that match `is_chosen`.
     pub(crate) fn extract(&mut self, is_chosen: impl Fn(&Range<u64>) -> bool) -> Vec<Range<u64>> {
         let (chosen, kept): (Vec<_>, Vec<_>) = self.0.drain(..).partition(is_chosen);
         self.0 = kept.into();
         chosen
     }
 
-    /// Adds ranges, none of which is empty.
+    /// Adds `ranges` to the set, merging those that overlap or touch. Every range must be non-empty.
     pub(crate) fn add_ranges(&mut self, ranges: &[Range<u64>]) {
         let mut all = [&self.0[..], ranges].concat();
         all.sort_by_key(|range| range.start);
@@ -114,7 +114,7 @@ impl Offsets {
         }
     }
 
-    /// The first range that ends behind this offset.
+    /// Returns the index of the first range that contains `offset` or lies above it.
     fn place(&self, offset: u64) -> usize {
         self.0.partition_point(|range| range.end <= offset)
     }
@@ -125,8 +125,8 @@ impl Offsets {
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
-        // Each range is stored as its distance from the lowest possible start, and its length less one. So any bytes
-        // decode to ascending ranges that don't touch.
+        // Each range is encoded as its distance from the lowest possible start, followed by its length minus one. As a
+        // result, any input decodes to sorted ranges that don't touch.
         let mut lowest = 0;
         for range in &self.0 {
             put_varint(out, range.start - lowest);
@@ -135,7 +135,7 @@ impl Offsets {
         }
     }
 
-    /// Reads a set of offsets below `next`.
+    /// Decodes a set of offsets, all of which must be below `next`.
     pub(crate) fn decode(reader: &mut Reader, next: u64) -> Result<Self, CodecError> {
         let count = reader.count(2)?;
         let mut lowest = 0;
@@ -153,7 +153,7 @@ impl Offsets {
     }
 }
 
-/// Reads a number up to [`NUMBER_MAX`].
+/// Decodes a varint, rejecting values above [`NUMBER_MAX`].
 pub(super) fn number(reader: &mut Reader) -> Result<u64, CodecError> {
     Some(reader.varint()?).filter(|number| *number <= NUMBER_MAX).ok_or(CodecError("a number within bounds"))
 }

@@ -1,5 +1,5 @@
-//! The records of a partition's head and of its groups. Anybody who may write the topic can put other bytes there, so
-//! decoding checks all that the rules rely on.
+//! The head and consumer group records of a topic partition. Anyone with write permission on the topic can store
+//! arbitrary bytes under these keys, so decoding validates every invariant that the topic logic relies on.
 
 use super::{
     keys::Name,
@@ -11,38 +11,41 @@ use crate::model::{
     types::{Entry, LogTime, Revision, Ttl},
 };
 
-/// Most groups of a topic. The first claim of another one is refused, until one is removed.
+/// Maximum number of consumer groups per topic. At the limit, a new group's first claim is rejected until another group
+/// is removed.
 pub const GROUPS_MAX: usize = 32;
-/// Most deliveries of a group in one partition that are not settled. Further messages wait.
+/// Maximum number of unsettled deliveries per consumer group and partition. At the limit, other messages wait to be
+/// delivered.
 pub const PENDING_MAX: usize = 1_024;
-/// Most dead messages of a group in one partition. Further ones are delivered again.
+/// Maximum number of dead-lettered messages per consumer group and partition. At the limit, messages that run out of
+/// attempts are redelivered instead.
 pub const DEAD_MAX: u64 = 1_024;
 
-/// The first bytes of each record: its kind, and the version of its format.
+/// The magic bytes at the start of a head record, which identify the record type and format version.
 const HEAD_FORMAT: u32 = u32::from_le_bytes(*b"\xffTH1");
 const GROUP_FORMAT: u32 = u32::from_le_bytes(*b"\xffTG1");
 
 pub(super) type Decoded<T> = Result<T, CodecError>;
 
-/// The limits of one partition. 0 stands for no limit.
+/// The retention and delivery limits of a topic partition. A value of 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Most messages.
+    /// Maximum number of messages in the partition.
     pub messages_max: u64,
-    /// Most bytes of them.
+    /// Maximum total size of the partition's messages, in bytes.
     pub bytes_max: u64,
-    /// The time to live of a message.
+    /// How long a message is retained before it expires.
     pub age_max: Option<Ttl>,
-    /// A message is dead for a group after so many deliveries.
+    /// Maximum number of times a message is delivered to a consumer group before it is dead-lettered for that group.
     pub attempts_max: u32,
-    /// Whether new messages push the oldest out at a limit. Otherwise they are refused.
+    /// Whether a full partition drops its oldest messages to accept new ones. If false, new messages are rejected.
     pub drops_oldest: bool,
-    /// Whether a message is deleted once all groups have settled it.
+    /// Whether a message is deleted once all consumer groups have settled it.
     pub is_queue: bool,
 }
 
 impl Limits {
-    /// Whether so many messages of so many bytes are within them.
+    /// Checks whether `messages` messages with a total size of `bytes` are within the limits.
     #[must_use]
     pub fn allow(&self, messages: u64, bytes: u64) -> bool {
         (self.messages_max == 0 || messages <= self.messages_max) && (self.bytes_max == 0 || bytes <= self.bytes_max)
@@ -68,29 +71,29 @@ impl Limits {
     }
 }
 
-/// The head of a partition.
+/// The main metadata record of a topic partition: its limits, stored offsets and consumer groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Head {
-    /// The topic's random id, which tells it from an earlier one of its name.
+    /// The topic's random id, which distinguishes it from earlier topics with the same name.
     pub topic_id: u64,
-    /// The limits.
+    /// The partition's retention and delivery limits.
     pub limits: Limits,
-    /// The offset of the next message; the first has 0.
+    /// The offset that the next message will get. Offsets start at 0.
     pub next: u64,
-    /// Bytes of the stored messages.
+    /// Total size of the stored messages, in bytes.
     pub bytes: u64,
-    /// The number of messages that were dropped by age or limit.
+    /// Number of messages that were dropped because they expired or the partition was full.
     pub dropped: u64,
-    /// Whether a queue may store messages that all groups have settled, as after the removal of a group.
+    /// Whether the queue may still store messages that all groups have settled, for example after a group was removed.
     pub needs_sweep: bool,
     /// The offsets of the stored messages, except those that [`Extra::parked`](super::Extra::parked) counts.
     pub stored: Offsets,
-    /// The groups.
+    /// The names of the partition's consumer groups.
     pub groups: Vec<Name>,
 }
 
 impl Head {
-    /// Its record.
+    /// Encodes the value to store under the partition's `head` key.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(96);
@@ -104,10 +107,10 @@ impl Head {
         out
     }
 
-    /// Reads a record.
+    /// Decodes a partition's head record.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the entry is not a valid head record.
     pub fn decode(entry: Entry) -> Decoded<Self> {
         let mut reader = open(entry, HEAD_FORMAT)?;
         let topic_id = reader.u64()?;
@@ -122,63 +125,67 @@ impl Head {
     }
 }
 
-/// The progress of a group in one partition. It has *settled* each offset below `next` that is neither pending nor dead.
+/// The progress of a consumer group in one partition. An offset below `next` is *settled* if it is neither pending nor
+/// dead-lettered.
 ///
-/// A retry that waits in a timer counts as settled here. Its [pin](super::Pin) keeps the message.
+/// A retry that is waiting in a timer counts as settled in this record. Its [pin](super::Pin) keeps the message from
+/// being deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// No offset from here on was delivered.
+    /// The group's read position. No message at or above this offset has been delivered.
     pub next: u64,
-    /// The deliveries that are not settled, ascending by offset.
+    /// The group's unsettled deliveries, sorted by offset.
     pub pending: Vec<PendingDelivery>,
-    /// The offsets that have used up their attempts.
+    /// The offsets of the dead-lettered messages, which have exhausted their delivery attempts.
     pub dead: Offsets,
 }
 
-/// A delivery that is not settled.
+/// A message delivery that the consumer group has not settled yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingDelivery {
-    /// The message.
+    /// The offset of the delivered message.
     pub offset: u64,
-    /// The token of the claim that holds it; 0 if none does.
+    /// The token of the claim that holds the delivery, or 0 if it is unclaimed.
     pub token: u64,
-    /// The next claim may take it from then on.
+    /// The time at which the message can be claimed again.
     pub due: LogTime,
-    /// The number of its deliveries.
+    /// Number of times the message has been delivered.
     pub attempts: u32,
 }
 
 impl PendingDelivery {
-    /// Whether a consumer has it, and its visibility time lasts.
+    /// Checks whether a consumer holds the delivery and its visibility timeout has not expired.
     pub(crate) fn is_running(&self, now: LogTime) -> bool {
         self.token != 0 && self.due > now
     }
 
-    /// Whether it only keeps an ordered partition waiting for a delivery that has begun before a rewind. It has that
-    /// delivery's token and time.
+    /// Checks whether this entry is only a placeholder, which blocks an ordered partition while a delivery that started
+    /// before a rewind is in flight. A placeholder has that delivery's token and due time.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.token != 0 && self.attempts == 0
     }
 
-    /// Whether it is due through no fault of its own: it was released, revived by an operator, or voided by a restore.
+    /// Checks whether the delivery is due for a reason other than a failed attempt: it was released, revived by an
+    /// operator, or invalidated by a restore.
     pub(crate) fn is_untried(&self) -> bool {
         self.due == LogTime(0)
     }
 }
 
 impl Group {
-    /// Whether the group is done with this offset.
+    /// Checks whether the group has settled `offset`, meaning that it is below `next` and neither pending nor
+    /// dead-lettered.
     #[must_use]
     pub fn has_settled(&self, offset: u64) -> bool {
         offset < self.next && self.find(offset).is_err() && !self.dead.contains(offset)
     }
 
-    /// The place of an offset among the pending ones.
+    /// Binary-searches the pending deliveries for `offset`. Returns its index, or the insertion point as an error.
     pub(crate) fn find(&self, offset: u64) -> Result<usize, usize> {
         self.pending.binary_search_by_key(&offset, |pending| pending.offset)
     }
 
-    /// Adds a pending delivery, or replaces the one of its offset.
+    /// Inserts a pending delivery, replacing any existing one with the same offset.
     pub(crate) fn set(&mut self, pending: PendingDelivery) {
         match self.find(pending.offset) {
             Ok(at) => self.pending[at] = pending,
@@ -186,25 +193,26 @@ impl Group {
         }
     }
 
-    /// The place of the delivery that this token holds.
+    /// Returns the index of the pending delivery at `offset`, or `Refusal::Late` unless the claim `token` still holds
+    /// it.
     pub(crate) fn find_held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
         let at = self.find(offset).map_err(|_| Refusal::Late)?;
         let pending = &self.pending[at];
         if token == 0 || pending.token != token { Err(Refusal::Late) } else { Ok(at) }
     }
 
-    /// The number of pending deliveries that a claim may take.
+    /// Returns the number of pending deliveries that can be claimed at `now`.
     pub(crate) fn count_due(&self, now: LogTime) -> usize {
         self.pending.iter().filter(|pending| pending.due <= now).count()
     }
 
-    /// A bound on the pending deliveries of a record, which costs no decoding.
+    /// Returns an upper bound on the number of pending deliveries in an encoded group record, without decoding it.
     pub(crate) fn pending_at_most(entry: &Entry) -> usize {
         entry.value.as_bytes().len() / PENDING_BYTES
     }
 
-    /// Its record, which will be written at this revision. Pending deliveries have a fixed width, because each command
-    /// of a consumer reads and writes them all.
+    /// Encodes the group record, which will be written at `revision`. Pending deliveries use a fixed-width encoding,
+    /// because every consumer command reads and rewrites all of them.
     pub(crate) fn encode(&self, revision: Revision) -> Vec<u8> {
         let mut out = Vec::with_capacity(48 + PENDING_BYTES * self.pending.len());
         put_u32(&mut out, GROUP_FORMAT);
@@ -218,11 +226,13 @@ impl Group {
         out
     }
 
-    /// Reads a record. One that was written at another revision than it says was restored or imported: its times are
-    /// those of another clock, so all its deliveries are void and due.
+    /// Decodes a consumer group record.
+    ///
+    /// If the revision stored in the record differs from the entry's revision, the record was restored or imported. Its
+    /// timestamps then come from a different clock, so all of its deliveries become unclaimed and immediately due.
     ///
     /// # Errors
-    /// If it is no record.
+    /// Fails if the entry is not a valid group record.
     pub fn decode(entry: Entry) -> Decoded<Self> {
         let revision = entry.revision;
         let mut reader = open(entry, GROUP_FORMAT)?;

@@ -1,7 +1,7 @@
-//! The records of timers, retries, pins, deduplication ids and reasons.
+//! The topic records for timers, retries, pins, deduplication ids and dead-letter reasons.
 //!
-//! Each begins with its format and the id of its topic. An import may leave records of an earlier topic of the same
-//! name, and those count as absent.
+//! Each record starts with its format and its topic's id. An import may leave behind records from an earlier topic with
+//! the same name, and these are treated as absent.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +18,9 @@ use crate::model::{
     types::{Entry, Value},
 };
 
-/// A record that names its topic.
+/// A record whose encoding starts with a format tag and the id of its topic.
 pub(crate) trait Record: Sized {
-    /// The first bytes: its kind, and the version of its format.
+    /// The magic bytes at the start of the record, which identify its type and format version.
     const FORMAT: [u8; 4];
 
     fn put(&self, out: &mut Vec<u8>);
@@ -35,7 +35,7 @@ pub(crate) trait Record: Sized {
         Value::new(out).expect("the bounds of delayed messages and of reasons leave room for their records")
     }
 
-    /// The id of its topic, and the record.
+    /// Decodes `entry`, and returns the topic id and the record.
     fn of_entry(entry: Entry) -> Decoded<(u64, Self)> {
         let mut reader = open(entry, u32::from_le_bytes(Self::FORMAT))?;
         let topic_id = reader.u64()?;
@@ -44,31 +44,31 @@ pub(crate) trait Record: Sized {
     }
 }
 
-/// A further attempt that waits outside its group's record.
+/// A scheduled redelivery of a message. It is stored in a timer or return queue instead of the consumer group's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {
-    /// The id of the group.
+    /// The id of the consumer group that the message will be redelivered to.
     pub group_id: u64,
-    /// The message.
+    /// The offset of the message to redeliver.
     pub offset: u64,
-    /// The number of its deliveries so far.
+    /// Number of times the message has been delivered so far.
     pub attempts: u32,
 }
 
-/// The value of a timer. An entry of a return queue has that of the timer which it was.
+/// The value stored under a timer key. When a timer moves to a return queue, the queue entry keeps the same value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Timer {
-    /// A delayed message.
+    /// A delayed message, which is published when the timer fires.
     Message(Value),
-    /// A retry.
+    /// A redelivery that becomes due when the timer fires.
     Retry(Retry),
 }
 
 impl Timer {
-    /// Reads a record, with the id of its topic.
+    /// Decodes a timer record, and returns the topic id and the timer.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the entry is not a valid timer record.
     pub fn decode(entry: Entry) -> Decoded<(u64, Self)> {
         Self::of_entry(entry)
     }
@@ -103,20 +103,21 @@ impl Record for Timer {
     }
 }
 
-/// Keeps a message for the retries that wait outside their groups.
+/// A reference count that keeps a message stored while retries of it are waiting in timers or return queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pin {
-    /// The number of those retries.
+    /// Number of waiting retries that refer to the message.
     pub retries: u64,
-    /// The bytes of the message, if it is *parked*: its key is there, but level 4 has taken it off the list.
+    /// The size of the message in bytes, if it is *parked*: its key still exists, but level 4 removed it from the list
+    /// of stored offsets.
     pub parked_bytes: Option<u64>,
 }
 
 impl Pin {
-    /// Reads a record, with the id of its topic.
+    /// Decodes a pin record, and returns the topic id and the pin.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the entry is not a valid pin record.
     pub fn decode(entry: Entry) -> Decoded<(u64, Self)> {
         Self::of_entry(entry)
     }
@@ -135,7 +136,7 @@ impl Record for Pin {
     }
 }
 
-/// The record of a deduplication id is the result that a repetition gets.
+/// The record stored under a deduplication id is the result that a duplicate publish returns.
 impl Record for Publication {
     const FORMAT: [u8; 4] = *b"\xffTI1";
 
@@ -149,15 +150,16 @@ impl Record for Publication {
     }
 }
 
-/// The reasons for which messages are dead for a group, by their offsets. A message whose consumer crashed has none.
+/// The failure reasons of a consumer group's dead-lettered messages, by offset. A message has no reason if its consumer
+/// crashed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadLetterReasons(pub BTreeMap<u64, Bytes>);
 
 impl DeadLetterReasons {
-    /// Reads a record, with the id of its topic.
+    /// Decodes a record of dead-letter reasons, and returns the topic id and the reasons.
     ///
     /// # Errors
-    /// If it is none.
+    /// Fails if the entry is not a valid record of this type.
     pub fn decode(entry: Entry) -> Decoded<(u64, Self)> {
         Self::of_entry(entry)
     }

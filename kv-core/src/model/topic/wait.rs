@@ -1,36 +1,39 @@
-//! The wait of a consumer or a subscriber for messages. It changes nothing. Its answer is a hint to look, or a
-//! subscriber's next messages.
+//! Long polling for topic messages, used by consumers and subscribers. A wait does not modify any state. Its response
+//! is either a hint that messages may be available, or a subscriber's next messages.
 //!
-//! A claim does not wait by itself. It would keep a sequence of its session open, which stops all writes of its client
-//! to that shard after 1,024 more. And the claim of a consumer that has ended would hide a message from the others.
+//! Claims themselves don't block, for two reasons. A blocked claim would keep one of its session's sequence numbers
+//! open, which would stall all of the client's writes to that shard after 1,024 more. And a claim left behind by a
+//! consumer that has exited would hide a message from the other consumers.
 
 use super::keys::{Name, Partition};
 
-/// The longest wait. A longer one is shortened to this.
+/// Maximum duration of a long poll, in milliseconds. Longer timeouts are clamped to this value.
 pub const WAIT_MILLIS_MAX: u64 = 30_000;
 
-/// A wait for messages in one partition.
+/// A long-poll request that waits for messages in one topic partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// The partition.
+    /// The topic partition to poll.
     pub partition: Partition,
-    /// The id that the topic must have; 0 for any.
+    /// The expected topic id, or 0 to accept any id.
     pub topic_id: u64,
-    /// The messages.
+    /// The messages to wait for.
     pub awaited: Awaited,
-    /// The number of messages that a consumer will claim. So many are kept from waking others.
+    /// Number of messages that the consumer intends to claim. That many messages are reserved for it and don't wake
+    /// other waiters.
     pub count: u32,
-    /// It ends without messages after this time.
+    /// The timeout in milliseconds, after which the wait completes without messages.
     pub millis: u64,
-    /// If a subscriber takes messages in the answer: the hash of its [`Cursor`](super::Cursor).
+    /// The hash from the subscriber's [`Cursor`](super::Cursor), if the subscriber accepts messages inline in the
+    /// response.
     pub last_hash: Option<u64>,
 }
 
-/// The messages that end a wait.
+/// The messages that a long poll is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Awaited {
-    /// Any that this group can claim.
+    /// Any message that the given consumer group can claim.
     Claimable(Name),
-    /// The one with this offset.
+    /// The message at the given offset.
     Offset(u64),
 }

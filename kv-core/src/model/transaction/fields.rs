@@ -1,20 +1,21 @@
-//! The fields that writes, transactions and the steps of two-phase commit share, with their encodings.
+//! Fields shared by writes, transactions and two-phase commit steps, and their encodings.
 
 use crate::model::{
     codec::{CodecError, Reader, put_u64, put_varint},
     types::{Key, Sequence, SessionId, UserId, Value},
 };
 
-/// A write's place in a session.
+/// The idempotency key of a write: its client session and its sequence number in that session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionStamp {
-    /// The session, assigned by the shard.
+    /// The session id, assigned by the shard.
     pub session: SessionId,
-    /// The write's number, assigned by the client.
+    /// The write's sequence number in the session, assigned by the client.
     pub sequence: Sequence,
-    /// The lowest sequence of this session that the client still waits for. Outcomes below it are forgotten.
+    /// The lowest sequence number in the session for which the client still awaits a response. The shard discards the
+    /// outcomes below it.
     pub floor: Sequence,
-    /// The user who writes. For every other user than its owner, a session does not exist.
+    /// The user who sent the write. A session is visible only to the user who owns it.
     pub user: UserId,
 }
 

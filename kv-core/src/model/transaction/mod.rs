@@ -1,7 +1,8 @@
-//! Transactions: several keys, all or nothing.
+//! Atomic multi-key transactions.
 //!
-//! A transaction whose keys have one hash tag is one command, since no split parts them. Any other is *spread*, and
-//! takes the [`steps`](super::command::two_phase) of a transaction over shards.
+//! If all of a transaction's keys share a hash tag, no shard split can separate them, so the transaction is applied as
+//! a single command. Any other transaction is *spread*, and goes through the two-phase commit
+//! [`steps`](super::command::two_phase).
 
 pub(crate) mod fields;
 
@@ -19,54 +20,58 @@ use super::{
     types::{Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
 
-/// Most keys of a transaction; also the most requirements and the most reads. More are refused as invalid.
+/// Maximum number of distinct keys in a transaction. The same limit applies to the number of requirements and the
+/// number of reads. Larger transactions are rejected as invalid.
 pub const TRANSACTION_KEYS_MAX: usize = 128;
-/// Most bytes of a transaction's keys and values, those that it reads included. More are refused as invalid.
+/// Maximum total size of a transaction's keys and values in bytes, including the values that it reads. Larger
+/// transactions are rejected as invalid.
 pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Stands before a transaction with computed writes, in place of its number of requirements.
+/// Encoded in place of the requirement count to mark a transaction that has increments or a topic command.
 const COMPUTED_WRITES_MARKER: u64 = 255;
 
-/// A transaction. If all requirements hold, its keys are read and then written, at one moment.
+/// An atomic multi-key transaction. If all requirements hold, the reads and then the writes are executed at a single
+/// point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction {
-    /// Keys with the revision at which each must be; 0 stands for an absent key.
+    /// The preconditions: each key must be at the given revision, where 0 means that the key must not exist.
     pub requirements: Vec<(Key, Revision)>,
     /// Keys to read. Reads see the state before the writes.
     pub reads: Vec<Key>,
-    /// The writes; at most one for each key.
+    /// The puts and deletes to apply, at most one per key.
     pub mutations: Vec<Mutation>,
-    /// Counters with the number to add to each. They keep their deadlines.
+    /// The counters to increment, each with the amount to add. An increment preserves the key's expiry deadline.
     pub increments: Vec<(Key, i64)>,
-    /// A command on a partition. Its shard is the primary one, so no lock needs a key that is not computed yet.
+    /// An optional command on a topic partition. The partition's shard becomes the transaction's primary shard, so the
+    /// keys that the command computes never have to be locked in advance.
     pub topic: Option<Box<TopicCommand>>,
-    /// Its place in a session, as for a write.
+    /// The transaction's idempotency key, if it is sent in a client session.
     pub session: Option<SessionStamp>,
 }
 
-/// A write in a transaction.
+/// A put or delete in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
-    /// The key.
+    /// The key to put or delete.
     pub key: Key,
-    /// The new value with its time to live; `None` deletes the key.
+    /// The new value and its lifetime, or `None` to delete the key.
     pub put: Option<(Value, Lifetime)>,
 }
 
-/// The time for which a key lives after a put.
+/// Determines when a key expires after a put.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lifetime {
-    /// It has no deadline.
+    /// The key never expires.
     #[default]
     Forever,
-    /// It expires after this time.
+    /// The key expires after the given time to live.
     For(Ttl),
-    /// It keeps its deadline, if it has one. This needs level 3.
+    /// The key keeps its existing expiry deadline, if any. Requires level 3.
     Kept,
 }
 
 impl Lifetime {
-    /// The time to live that it names.
+    /// Returns the explicit time to live, or `None` for `Forever` and `Kept`.
     #[must_use]
     pub fn ttl(self) -> Option<Ttl> {
         if let Self::For(ttl) = self { Some(ttl) } else { None }
@@ -82,40 +87,43 @@ impl From<Option<Ttl>> for Lifetime {
 /// The outcome of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transacted {
-    /// All of it was done.
+    /// The transaction committed, and all of its writes were applied.
     Committed {
-        /// The revision of each mutation, and then of each increment; 0 for the delete of an absent key.
+        /// The revision of each mutation, followed by that of each increment. Deleting a nonexistent key gives 0.
         revisions: Vec<Revision>,
-        /// The result of each read; `None` if the session no longer remembers them.
+        /// The result of each read, or `None` if the session no longer retains the results.
         reads: Option<Vec<Option<Entry>>>,
-        /// The result of its command on a topic.
+        /// The result of the transaction's topic command, if it had one.
         topic: Option<TopicResult>,
     },
-    /// Nothing was done: a requirement did not hold.
+    /// The transaction was not applied because one of its requirements did not hold.
     Unmet {
-        /// The position of such a requirement: in one shard, of the first.
+        /// The index of a failed requirement. In a single-shard transaction, this is the first one that failed.
         requirement: usize,
-        /// The revision of its key; 0 if it is absent.
+        /// The current revision of the requirement's key, or 0 if the key does not exist.
         current: Revision,
     },
-    /// Nothing was done: a spread transaction met another one, or took too long. It may succeed under a new sequence.
+    /// The cross-shard transaction was aborted because it conflicted with another transaction or took too long. Nothing
+    /// was applied, and a retry with a new sequence number may succeed.
     Aborted,
-    /// Nothing was done, because of an increment or of the command on a topic.
+    /// The transaction was not applied because an increment or its topic command was rejected.
     Refused(Refusal),
 }
 
 impl Transaction {
-    /// All its keys; some may come more than once. The head stands for all keys of a partition.
+    /// Iterates over all keys that the transaction touches, possibly with duplicates. A topic partition is represented
+    /// by its head key.
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let required = self.requirements.iter().map(|(key, _)| key);
         self.written_keys().chain(required).chain(&self.reads)
     }
 
-    /// The keys that it writes. A counter comes before the mutations, since it needs no lock in the primary shard.
+    /// Iterates over the keys that the transaction writes: the topic partition's head, then the counters, then the
+    /// mutations. Counters precede mutations because a counter in the primary shard needs no lock.
     pub fn written_keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let heads = usize::from(self.topic.is_some());
         let counters = self.increments.len();
-        // One loop over an index: each further `chain` would slow down all transactions.
+        // Use a single indexed loop, because every additional `chain` would slow down all transactions.
         (0..heads + counters + self.mutations.len()).map(move |at| {
             match (at.checked_sub(heads + counters), &self.topic) {
                 (Some(at), _) => &self.mutations[at].key,
@@ -125,26 +133,27 @@ impl Transaction {
         })
     }
 
-    /// Whether the shard computes writes for it: it has an increment, or a command on a topic.
+    /// Checks whether the transaction has writes that the shard must compute, that is, an increment or a topic command.
     #[must_use]
     pub fn computes(&self) -> bool {
         self.topic.is_some() || !self.increments.is_empty()
     }
 
-    /// Whether it writes nothing.
+    /// Checks whether the transaction has no writes.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.mutations.is_empty() && !self.computes()
     }
 
-    /// Whether its keys have several hash tags.
+    /// Checks whether the transaction's keys have more than one hash tag, and so may span shards.
     #[must_use]
     pub fn is_spread(&self) -> bool {
         let mut tags = self.keys().map(|key| ring::hash_tag(key.as_bytes()));
         tags.next().is_some_and(|first| tags.any(|tag| tag != first))
     }
 
-    /// Its requirements, reads and writes at some positions outside its primary shard.
+    /// Returns the requirements, reads and writes whose keys are at ring positions matching `has`. The result has no
+    /// topic command or session, because it is meant for shards other than the primary.
     #[must_use]
     pub fn part(&self, has: impl Fn(Position) -> bool) -> Self {
         let has = |key: &Key| has(ring::position(key.as_bytes()));
@@ -158,14 +167,15 @@ impl Transaction {
         }
     }
 
-    /// The position of its *primary key*: the head of its topic's partition, or else the key of its first increment, write,
-    /// requirement or read, in this order. The shard of that key takes the transaction, and has its session.
+    /// Returns the ring position of the transaction's *primary key*. That is the head key of its topic partition, or
+    /// otherwise the key of its first increment, write, requirement or read, in that order of precedence. The shard
+    /// that owns this key receives the transaction and holds its session.
     #[must_use]
     pub fn position(&self) -> Position {
         self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()
     }
 
-    /// Bytes of its keys and of the values that it writes.
+    /// Returns the total size in bytes of the transaction's keys and of the values that it writes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let values = self.mutations.iter().filter_map(|mutation| mutation.put.as_ref());
@@ -177,17 +187,18 @@ impl Transaction {
                 .sum::<usize>()
     }
 
-    /// Checks everything that does not depend on the state.
+    /// Performs all validation that does not depend on the stored state.
     ///
     /// # Errors
-    /// `Invalid` if it is empty or too large, or writes a key twice.
+    /// Returns `Invalid` if the transaction is empty, is too large, writes a key twice, or has an invalid topic
+    /// command.
     pub fn check(&self) -> Result<(), Error> {
         if self.keys().next().is_none() {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
         }
 
-        // Counting the distinct keys needs a set. Three lists that are short enough together can't exceed the bound,
-        // and skip that.
+        // Counting distinct keys requires building a set. Skip that if the three lists are too short to exceed the
+        // limit together.
         let longest = self.requirements.len().max(self.reads.len()).max(self.written_keys().count());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
@@ -211,9 +222,9 @@ impl Transaction {
 
     fn check_topic_command(&self, command: &TopicCommand) -> Result<(), Error> {
         match &command.action {
-            // A command that comes alone may be of any kind.
+            // Any topic command is allowed if the transaction contains nothing else.
             _ if self.keys().nth(1).is_none() => {}
-            // A duplicate would publish nothing, and still write the other keys.
+            // A duplicate would skip the publish but still write the other keys.
             TopicAction::Publish(Publishing { id: Some(_), .. }) => {
                 return Err(Error::invalid(
                     "a publish with a deduplication id can't come with other keys; send it alone",
@@ -223,15 +234,15 @@ impl Transaction {
             _ => return Err(Error::invalid("a transaction can only publish or acknowledge; send this command alone")),
         }
 
-        // The shard computes the partition's writes from its records, and another write there could contradict them.
-        // The first written key is the head itself.
+        // The shard computes the partition's writes from its records, and a direct write to the partition could
+        // contradict them. Skip the first written key, which is the partition's head.
         if self.written_keys().skip(1).any(|key| key.as_bytes().starts_with(command.partition.prefix())) {
             return Err(Error::invalid("the transaction writes a key of the partition that it uses; leave that out"));
         }
         command.check()
     }
 
-    /// The error for a transaction above [`TRANSACTION_BYTES_MAX`].
+    /// Returns the error for a transaction that exceeds [`TRANSACTION_BYTES_MAX`].
     #[must_use]
     pub fn too_large() -> Error {
         Error::invalid(
@@ -239,14 +250,15 @@ impl Transaction {
         )
     }
 
-    /// Whether it needs the shard's time: for a time to live, or for a topic.
+    /// Checks whether the transaction depends on the shard's clock, because it sets a time to live or has a topic
+    /// command.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         self.topic.is_some()
             || self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
     }
 
-    /// The level that it needs.
+    /// Returns the minimum feature level required to apply the transaction.
     #[must_use]
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
@@ -267,10 +279,10 @@ impl Transaction {
         }
     }
 
-    /// Encodes all but its place in a session.
+    /// Encodes the transaction without its session stamp.
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
-        // No transaction has 255 requirements, so the marker can take the place of their count. Transactions without it
-        // keep the encoding of level 2.
+        // No transaction has 255 requirements, so the marker can't be mistaken for a requirement count. Transactions
+        // without the marker keep the level 2 encoding.
         if self.computes() {
             put_varint(out, COMPUTED_WRITES_MARKER);
             put_list(out, &self.increments, |out, (key, by)| {
@@ -348,7 +360,7 @@ impl Transaction {
     }
 }
 
-/// Reads a list of at most [`TRANSACTION_KEYS_MAX`] items.
+/// Decodes a list of at most [`TRANSACTION_KEYS_MAX`] items.
 pub(crate) fn decode_list<T>(
     reader: &mut Reader,
     item: fn(&mut Reader) -> Result<T, CodecError>,

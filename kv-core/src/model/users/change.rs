@@ -1,51 +1,54 @@
-//! Changes of the table of users.
+//! Changes to the user table.
 //!
-//! Invariant: while authentication is on, no change leaves the cluster without an administrator.
+//! Invariant: while authentication is enabled, no change leaves the cluster without an administrator.
 
 use std::{fmt, sync::Arc};
 
 use super::{Need, OLD_TOKENS_MAX, PREFIXES_MAX, Rights, TABLE_BYTES_MAX, TokenHash, USERS_MAX, User, Users, is_name};
 use crate::model::types::KEY_BYTES_MAX;
 
-/// A change of the table.
+/// A change to the user table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserChange {
-    /// Adds a user.
+    /// Adds a new user.
     Add(User),
-    /// Removes the user with this name.
+    /// Removes the user with the given name.
     Revoke(String),
-    /// Replaces the rights of the user with this name.
+    /// Replaces the permissions of the user with the given name.
     SetPermissions(String, Rights),
-    /// Sets those limits of a user that are given: operations, bytes, connections.
+    /// Sets the named user's limits on operations, bytes and connections, in that order. `None` leaves a limit
+    /// unchanged.
     Limit(String, [Option<u32>; 3]),
-    /// Gives a user a new token. Earlier ones stay valid for at most so many seconds.
+    /// Gives the named user a new token. Older tokens remain valid for at most the given number of seconds.
     Rotate(String, TokenHash, u64),
-    /// Switches authentication on, with this administrator. Of all other users only those with these names stay.
+    /// Enables authentication with the given administrator. All existing users are removed except those named in the
+    /// list.
     Enable(User, Vec<String>),
-    /// Adds or replaces an administrator, at the request of the owner of a node's data directory.
+    /// Adds or replaces an administrator, and enables authentication. It is requested by the owner of a node's data
+    /// directory.
     NewAdministrator(User),
 }
 
-/// The reason why the table was not changed.
+/// The reason why a change to the user table was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UserChangeError {
-    /// The caller is no administrator, or none any more.
+    /// The client is not, or is no longer, an administrator.
     NoAdministrator,
-    /// The name is not allowed.
+    /// The user name is invalid.
     Name,
-    /// There are no rights, or too many.
+    /// The permissions are empty, or have too many or too long prefixes.
     InvalidPermissions,
-    /// A user has this name.
+    /// A user with this name already exists.
     Exists,
-    /// No user has this name.
+    /// There is no user with this name.
     NoUser,
-    /// No administrator would be left.
+    /// The change would leave the cluster without an administrator.
     LastAdministrator,
-    /// The table is full.
+    /// The change would exceed the user table's maximum user count or size.
     Full,
-    /// Authentication is on already.
+    /// Authentication is already enabled.
     AlreadyEnabled,
-    /// The user has too many old tokens.
+    /// The rotation would leave the user with too many old tokens that are still valid.
     TooManyOldTokens,
 }
 
@@ -70,7 +73,7 @@ impl fmt::Display for UserChangeError {
 }
 
 impl UserChange {
-    /// The rights that it grants.
+    /// Returns the permissions that the change grants, if any.
     pub(super) fn permissions(&self) -> Option<&Rights> {
         match self {
             Self::Add(user) | Self::NewAdministrator(user) | Self::Enable(user, _) => Some(&user.rights),
@@ -79,10 +82,10 @@ impl UserChange {
         }
     }
 
-    /// Checks the parts that no table could take.
+    /// Performs the validation that does not depend on the current user table.
     ///
     /// # Errors
-    /// If a name or the rights are not allowed.
+    /// Fails if a user name or the permissions are invalid, or if the change lists too many users to keep.
     pub fn check(&self) -> Result<(), UserChangeError> {
         let (name, kept) = match self {
             Self::Add(user) | Self::NewAdministrator(user) => (&user.name, &[][..]),
@@ -108,7 +111,7 @@ impl UserChange {
     }
 }
 
-/// The words of the audit.
+/// Formats the change as it is described in the audit log.
 impl fmt::Display for UserChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -131,9 +134,11 @@ impl fmt::Display for UserChange {
 }
 
 impl User {
-    /// A second rotation keeps the first token too, because the answer with the second one may have been lost.
+    /// Returns the user with `token` as its current token. Older tokens stay valid for at most `overlap` seconds after
+    /// the Unix time `seconds`. A second rotation also keeps the original token valid, because the response that
+    /// carried the second token may have been lost.
     fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, UserChangeError> {
-        // The overlap also shortens the validity of older tokens, so an overlap of 0 ends them all.
+        // The overlap also caps the validity of older tokens, so an overlap of 0 invalidates all of them.
         self.former.push((self.token, u64::MAX));
         self.former.retain_mut(|(_, until)| {
             *until = seconds.saturating_add(overlap).min(*until);
@@ -148,10 +153,10 @@ impl User {
 }
 
 impl Users {
-    /// The table after a change at this time, in seconds since 1970.
+    /// Returns the user table that results from applying `change` at the Unix time `seconds`.
     ///
     /// # Errors
-    /// If the change is refused.
+    /// Fails if the change is rejected.
     pub fn after(&self, change: &UserChange, seconds: u64) -> Result<Self, UserChangeError> {
         change.check()?;
 
@@ -184,7 +189,8 @@ impl Users {
             return Err(UserChangeError::LastAdministrator);
         }
 
-        // A rotation adds a few bytes, and must work in a full table too.
+        // A token rotation adds a few bytes but must succeed even in a full table, so the size limit is not applied to
+        // it.
         let adds_prefixes = matches!(change, UserChange::Add(_) | UserChange::SetPermissions(..));
         if next.by_name.len() > USERS_MAX || (adds_prefixes && next.encode().len() > TABLE_BYTES_MAX) {
             return Err(UserChangeError::Full);

@@ -1,4 +1,5 @@
-//! The encodings of users, audit events and commands, in entries, records, messages and the file of users.
+//! Binary encodings of users, audit events and user store commands, as used in Raft entries, stored records, peer
+//! messages and the users file.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ type Decoded<T> = Result<T, CodecError>;
 const FORMAT: u8 = 1;
 
 impl Users {
-    /// The encoding of the table.
+    /// Encodes the user table.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT, u8::from(self.is_on)];
@@ -28,10 +29,10 @@ impl Users {
         out
     }
 
-    /// Reads what [`Users::encode`] wrote.
+    /// Decodes a table that was encoded by [`Users::encode`].
     ///
     /// # Errors
-    /// If the bytes are not exactly one table.
+    /// Fails unless `bytes` contains exactly one valid table.
     pub fn decode(bytes: Bytes) -> Decoded<Self> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != FORMAT {
@@ -49,7 +50,7 @@ impl Users {
 }
 
 impl User {
-    /// The encoding of the user, with the hashes of its tokens.
+    /// Encodes the user, including its token hashes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -57,10 +58,10 @@ impl User {
         out
     }
 
-    /// Reads what [`User::encode`] wrote.
+    /// Decodes a user that was encoded by [`User::encode`].
     ///
     /// # Errors
-    /// If the bytes are not exactly one user.
+    /// Fails unless `bytes` contains exactly one valid user.
     pub fn decode(bytes: Bytes) -> Decoded<Self> {
         let mut reader = Reader::new(bytes);
         let user = user(&mut reader)?;
@@ -69,7 +70,7 @@ impl User {
 }
 
 impl AuditEvent {
-    /// The encoding of the audit event.
+    /// Encodes the audit event.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -79,10 +80,10 @@ impl AuditEvent {
         out
     }
 
-    /// Reads what [`AuditEvent::encode`] wrote.
+    /// Decodes an event that was encoded by [`AuditEvent::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the input is corrupt.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(Self {
             seconds: reader.varint()?,
@@ -95,7 +96,7 @@ impl AuditEvent {
 }
 
 impl UserStoreCommand {
-    /// The encoding of the command.
+    /// Encodes the command.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -123,10 +124,10 @@ impl UserStoreCommand {
         out
     }
 
-    /// Reads what [`UserStoreCommand::encode`] wrote.
+    /// Decodes a command that was encoded by [`UserStoreCommand::encode`].
     ///
     /// # Errors
-    /// If the bytes are damaged.
+    /// Fails if the input is corrupt.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
             1 => Self::Read(credential(reader)?, reader.varint()?),
@@ -231,7 +232,7 @@ fn user(reader: &mut Reader) -> Decoded<User> {
 }
 
 impl UserId {
-    /// Reads the id of a user, which is never that of nobody.
+    /// Decodes a user id, rejecting `UserId::NOBODY`.
     pub(crate) fn decode(reader: &mut Reader) -> Decoded<Self> {
         Some(Self(reader.u64()?)).filter(|id| *id != Self::NOBODY).ok_or(CodecError("the id of a user"))
     }
@@ -244,7 +245,7 @@ fn put_permissions(out: &mut Vec<u8>, permissions: &Rights) {
 }
 
 fn permissions(reader: &mut Reader) -> Decoded<Rights> {
-    // A copy, so that a prefix does not keep a whole message alive.
+    // Copy each prefix, so that it does not keep the whole message buffer alive.
     let mut prefixes = || list(reader, PREFIXES_MAX, |reader| Ok(Bytes::copy_from_slice(&reader.bytes()?)));
     let read = prefixes()?;
     let write = prefixes()?;

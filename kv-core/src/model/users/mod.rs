@@ -1,11 +1,11 @@
-//! Users and their rights: the table by which every node decides who may do what.
+//! Users and permissions: the table that every node uses to authenticate and authorize requests.
 //!
-//! The meta shard holds the [`UserStore`]: the table, and the audit events. Once authentication is on, each node
-//! keeps a copy of the table in a file, and decides by it, with or without the meta shard.
+//! The meta shard holds the [`UserStore`], which contains the user table and the audit log. Once authentication is
+//! enabled, each node keeps a copy of the table in a file and enforces it whether or not the meta shard is available.
 //!
-//! Invariant: authentication is never switched off again, and the version of a node's table never falls.
+//! Invariant: once enabled, authentication is never disabled, and the version of a node's table never decreases.
 //!
-//! Invariant: no token enters the core. It sees only the SHA-256 of a token.
+//! Invariant: plaintext tokens never enter the core. It only handles their SHA-256 hashes.
 
 mod change;
 mod codec;
@@ -23,16 +23,18 @@ pub use self::{
 };
 use crate::model::types::UserId;
 
-/// Most users of a cluster. A further one is refused.
+/// Maximum number of users in a cluster. Adding more is rejected.
 pub const USERS_MAX: usize = 1_000;
-/// Most encoded bytes of the table, which travels in one message. A change past it is refused.
+/// Maximum encoded size of the user table in bytes, limited because the table is sent in a single message. Adding a
+/// user or setting permissions is rejected if it would exceed this size.
 pub const TABLE_BYTES_MAX: usize = 512 * 1024;
-/// Most old tokens of a user that are still valid. A further rotation with an overlap is refused.
+/// Maximum number of old tokens per user that are still valid after rotations. A rotation whose overlap would exceed
+/// the limit is rejected.
 pub const OLD_TOKENS_MAX: usize = 4;
-/// Longest name of a user in bytes, as that of a certificate's common name.
+/// Maximum length of a user name in bytes, which matches the limit on a certificate's common name.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// The SHA-256 of a token.
+/// The SHA-256 hash of a user's authentication token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenHash(pub [u8; 32]);
 
@@ -42,56 +44,57 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// A caller's proof of who it is.
+/// The credential that a client presents to authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// It has none.
+    /// The client presented no credential.
     None,
-    /// It has shown a token.
+    /// The client presented a token with the given hash.
     Token(TokenHash),
-    /// Its valid certificate has this common name.
+    /// The client presented a valid certificate with the given common name.
     Certificate(String),
-    /// A member passes a call on for this user.
+    /// Another cluster member forwarded the request on behalf of the given user.
     Forwarded(UserId),
 }
 
-/// The limits of a user at each node; 0 stands for no limit.
+/// A user's rate and connection limits, enforced separately on each node. A value of 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Operations in a second.
+    /// Maximum number of operations per second.
     pub operations: u32,
-    /// Bytes of keys and values in a second, in both directions.
+    /// Maximum number of key and value bytes per second, counting both directions.
     pub bytes: u32,
-    /// Open connections.
+    /// Maximum number of open connections.
     pub connections: u32,
 }
 
-/// A user.
+/// A user account, with its permissions, limits and token hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// A random number. A later user of the same name has another one, and so none of this one's sessions.
+    /// The user's random id. A user that is later created with the same name gets a different id, and so can't access
+    /// this user's sessions.
     pub id: UserId,
-    /// The name.
+    /// The user's unique name.
     pub name: String,
-    /// The rights.
+    /// The user's permissions.
     pub rights: Rights,
-    /// The limits.
+    /// The user's rate and connection limits.
     pub limits: Limits,
-    /// The token.
+    /// The hash of the user's current token.
     pub token: TokenHash,
-    /// Tokens from before rotations, each with the end of its validity in seconds since 1970.
+    /// The hashes of tokens that were replaced by rotations, each with its expiry time in seconds since the Unix epoch.
     pub former: Vec<(TokenHash, u64)>,
 }
 
 impl User {
-    /// A user without limits.
+    /// Creates a user with no rate or connection limits.
     #[must_use]
     pub fn new(id: UserId, name: &str, rights: Rights, token: TokenHash) -> Self {
         Self { id, name: name.to_owned(), rights, limits: Limits::default(), token, former: Vec::new() }
     }
 }
 
-/// One version of the table of users.
+/// An immutable version of the user table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Users {
     version: u64,
@@ -102,13 +105,14 @@ pub struct Users {
 }
 
 impl Users {
-    /// The table of a node that knows only that authentication is on. It admits nobody.
+    /// Returns a table that has authentication enabled and no users, so it rejects every client. A node uses it when it
+    /// knows that authentication is enabled but doesn't have the real table.
     #[must_use]
     pub fn locked() -> Self {
         Self { is_on: true, ..Self::default() }
     }
 
-    /// Whether it is [`Users::locked`].
+    /// Checks whether this is the placeholder table returned by [`Users::locked`].
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.is_on && self.version == 0
@@ -125,24 +129,24 @@ impl Users {
         Self { version, is_on, by_name, by_id, by_token }
     }
 
-    /// The number of changes so far.
+    /// Returns the table's version, which is the number of changes applied so far.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Whether authentication is on. Until then the table decides nothing.
+    /// Returns whether authentication is enabled. The table is not enforced until it is.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.is_on
     }
 
-    /// All users, ascending by name.
+    /// Iterates over all users, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &User> {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// The user whom a proof shows at this time, in seconds since 1970.
+    /// Returns the user that `credential` authenticates at the Unix time `seconds`, if any.
     #[must_use]
     pub fn identify(&self, credential: &Credential, seconds: u64) -> Option<&Arc<User>> {
         match credential {
@@ -156,7 +160,7 @@ impl Users {
     }
 }
 
-/// Whether a user may have this name. Such a name needs no escape in an address, a header, a log or a terminal.
+/// Checks whether `name` is a valid user name. Valid names need no escaping in URLs, headers, logs or terminals.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX

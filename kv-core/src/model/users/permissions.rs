@@ -1,4 +1,4 @@
-//! The rights of a user, and what they allow. Everything is denied that no right allows.
+//! User permissions and authorization checks. Anything that no permission allows is denied.
 
 use std::fmt;
 
@@ -6,55 +6,56 @@ use bytes::Bytes;
 
 use crate::model::{range::KeyRange, transaction::Transaction};
 
-/// Most prefixes of one user. More are refused.
+/// Maximum number of key prefixes in a user's permissions, counting read and write prefixes together.
 pub const PREFIXES_MAX: usize = 64;
 
-/// The rights of a user. The empty prefix stands for all keys.
+/// A user's permissions. An empty prefix matches all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
     /// Prefixes of the keys that the user may read.
     pub read: Vec<Bytes>,
     /// Prefixes of the keys that the user may read and write.
     pub write: Vec<Bytes>,
-    /// The user may see the status and the metrics.
+    /// Whether the user may view the cluster's status and metrics.
     pub monitor: bool,
-    /// The user may also change the cluster and its users. This alone gives no right to keys.
+    /// Whether the user may change the cluster and its users. This implies `monitor`, but grants no access to keys.
     pub admin: bool,
-    /// The user may take backups, which hold all keys and all users. It needs level 3.
+    /// Whether the user may take backups, which contain all keys and all users. Requires level 3.
     pub backup: bool,
 }
 
-/// The right that a call or an operation needs.
+/// The permission that a request or operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need<'a> {
-    /// Any right.
+    /// Any permission at all is sufficient.
     Any,
-    /// To read this key.
+    /// Permission to read the given key.
     Read(&'a [u8]),
-    /// To write this key.
+    /// Permission to write the given key.
     Write(&'a [u8]),
-    /// To read all keys of this range. One prefix must have them all.
+    /// Permission to read the given key range. A single prefix must cover the whole range.
     ReadRange(&'a KeyRange),
-    /// To read all keys of this transaction, and to write those that it changes.
+    /// Permission to read all keys of the given transaction, and to write the keys that it modifies.
     Transact(&'a Transaction),
-    /// To see the status and the metrics.
+    /// Permission to view the cluster's status and metrics.
     Monitor,
-    /// To administer the cluster.
+    /// Permission to administer the cluster.
     Admin,
-    /// To take backups. An administrator who may read all keys has this right too.
+    /// Permission to take backups. Administrators who can read all keys have it implicitly.
     Backup,
-    /// To close the cluster for a restore, which only an administrator who may write all keys could finish.
+    /// Permission to close the cluster for a restore. It requires an administrator who can write all keys, because no
+    /// other user could complete the restore.
     Restore,
 }
 
 impl Rights {
-    /// All rights.
+    /// Returns full permissions: administration, and read and write access to all keys.
     #[must_use]
     pub fn all() -> Self {
         Self { write: vec![Bytes::new()], admin: true, ..Self::default() }
     }
 
-    /// Decides whether these rights are enough.
+    /// Checks whether these permissions satisfy `need`.
     #[must_use]
     pub fn allow(&self, need: Need<'_>) -> bool {
         let has = |prefixes: &[Bytes], key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
@@ -75,7 +76,7 @@ impl Rights {
         }
     }
 
-    /// Whether these rights allow all that the others do.
+    /// Checks whether these permissions allow everything that `others` allows.
     #[must_use]
     pub fn include(&self, others: &Self) -> bool {
         others.read.iter().all(|prefix| self.allow(Need::Read(prefix)))

@@ -13,7 +13,8 @@ fn writes(prefix: &'static str) -> Rights {
     Rights { write: vec![prefix.into()], ..Rights::default() }
 }
 
-/// Applies a change at second 100, as it comes out of its encoding.
+/// Applies `change` at Unix time 100, authenticated with token number `by`. Also checks that the command and the
+/// resulting table survive an encoding round trip, and that a rejected change leaves the store unmodified.
 fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), UserChangeError> {
     let command =
         UserStoreCommand::Record(token(by), AuditEvent { seconds: 100, ..AuditEvent::default() }, Some(change));
@@ -24,7 +25,7 @@ fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), 
     Ok(())
 }
 
-/// `admin` with token 1, and `app` with token 2.
+/// Returns a store with authentication enabled and two users: `admin` with token 1, and `app` with token 2.
 fn user_store() -> UserStore {
     let mut user_store = UserStore::default();
     for added in [user(2, "app", writes("a/")), user(3, "intruder", Rights::all()), user(4, "admin", Rights::all())] {

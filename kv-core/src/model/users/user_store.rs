@@ -1,35 +1,36 @@
 //! The meta shard's store of users and audit events.
 //!
-//! Invariant: the user store judges the caller of each command again, by the table at that place of the log. So an
-//! administrator who was revoked can't act through a node that has not heard of it yet.
+//! Invariant: the store re-authorizes every command against the user table as of the command's position in the Raft
+//! log. A revoked administrator therefore can't act through a node that hasn't received the revocation yet.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Credential, Need, UserChange, UserChangeError, Users};
 use crate::model::{level::Level, types::NodeId};
 
-/// Most audit events that the user store keeps. Past it the oldest one goes.
+/// Maximum number of audit events that the user store retains. Beyond that, the oldest event is evicted.
 pub const AUDIT_EVENTS_MAX: usize = 2_048;
-/// Longest description of an audit event, in bytes. The node cuts a longer one.
+/// Maximum length of an audit event's description, in bytes. The node truncates longer descriptions.
 pub const AUDIT_EVENT_BYTES_MAX: usize = 1_024;
 
-/// An audit event.
+/// An entry in the cluster's audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditEvent {
-    /// Its time in seconds since 1970, by the clock of the node that was asked.
+    /// The time of the event in seconds since the Unix epoch, according to the node that received the request.
     pub seconds: u64,
-    /// That node.
+    /// The node that received the request.
     pub node: NodeId,
-    /// The caller's name; empty if it has none.
+    /// The name of the user who made the request, or an empty string if there is none.
     pub user: String,
-    /// The caller's address.
+    /// The client's network address.
     pub from: String,
-    /// A description for people.
+    /// A human-readable description of the event.
     pub what: String,
 }
 
 impl AuditEvent {
-    /// Whether it is the same operation from the same host within a minute. Retries must not push other audit events out.
+    /// Checks whether this event repeats `last`: the same operation by the same user from the same host, within a
+    /// minute. This keeps client retries from evicting other audit events.
     fn repeats(&self, last: &Self) -> bool {
         let [host, last_host] = [self, last].map(|audit_event| audit_event.from.rsplit_once(':').map(|(host, _)| host));
         (&self.user, &self.what, host) == (&last.user, &last.what, last_host)
@@ -37,23 +38,24 @@ impl AuditEvent {
     }
 }
 
-/// A command for the user store.
+/// A replicated command that operates on the meta shard's user store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "it travels in a box")]
 pub enum UserStoreCommand {
-    /// Changes nothing. A read of the user store after it is linearizable, and its caller an administrator at this time.
+    /// A read barrier that changes nothing. If it succeeds, a subsequent read of the user store is linearizable, and
+    /// the credential belonged to an administrator at the given Unix time.
     Read(Credential, u64),
-    /// Records an audit event, and makes its change if it has one.
+    /// Records an audit event, and applies the accompanying user change, if any.
     Record(Credential, AuditEvent, Option<UserChange>),
-    /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
+    /// Replaces the user table with the nodes' copy, if that is newer. This only happens after a cluster recovery.
     Restore(Arc<Users>),
-    /// Records an event that no user has requested, unless the user store has it already. It needs
-    /// [`Level::CLUSTER_EVENTS`].
+    /// Records an audit event that was not requested by a user, unless the store already has one with the same
+    /// description. Requires [`Level::CLUSTER_EVENTS`].
     Event(AuditEvent),
 }
 
 impl UserStoreCommand {
-    /// The level that a build needs to read it.
+    /// Returns the minimum feature level that a build must support to decode this command.
     #[must_use]
     pub fn level(&self) -> Level {
         let has_backup_permission = match self {
@@ -68,20 +70,20 @@ impl UserStoreCommand {
     }
 }
 
-/// Users and audit events.
+/// The user table and the audit log, as stored in the meta shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserStore {
-    /// The table.
+    /// The current user table.
     pub users: Arc<Users>,
-    /// The last audit events, numbered from 1.
+    /// The most recent audit events, keyed by a sequence number that starts at 1.
     pub events: BTreeMap<u64, AuditEvent>,
 }
 
 impl UserStore {
-    /// Applies a command. Returns the numbers of the audit events that came or went.
+    /// Applies `command`, and returns the sequence numbers of the audit events that were added or evicted.
     ///
     /// # Errors
-    /// If it is refused. Then nothing has changed.
+    /// Fails if the command is rejected, in which case the store is unchanged.
     pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, UserChangeError> {
         match command {
             UserStoreCommand::Read(credential, seconds) => self.check_admin(credential, *seconds)?,
@@ -90,8 +92,8 @@ impl UserStore {
             }
             UserStoreCommand::Restore(_) => {}
             UserStoreCommand::Record(credential, audit_event, change) => {
-                // The owner of a node's data directory needs no proof. That is the way back in when all tokens are
-                // lost.
+                // The owner of a node's data directory needs no credential. This is how access is recovered when all
+                // tokens are lost.
                 if !matches!(change, Some(UserChange::NewAdministrator(_))) {
                     self.check_admin(credential, audit_event.seconds)?;
                 }
@@ -99,7 +101,7 @@ impl UserStore {
                     self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
                 }
 
-                // A client's retries must not push other events out of the store.
+                // A client's retries must not evict other events from the store.
                 if change.is_none() && self.events.last_key_value().is_some_and(|(_, last)| audit_event.repeats(last)) {
                     return Ok(Vec::new());
                 }
@@ -111,13 +113,14 @@ impl UserStore {
         Ok(Vec::new())
     }
 
-    /// Whether it has an audit event with this description.
+    /// Checks whether the store has an audit event with the description `what`.
     #[must_use]
     pub fn has(&self, what: &str) -> bool {
         self.events.values().any(|audit_event| audit_event.what == what)
     }
 
-    /// Adds an audit event. Returns the numbers of the audit events that came or went.
+    /// Appends an audit event, evicting the oldest one if the log is full. Returns the sequence numbers of the evicted
+    /// and added events.
     fn push(&mut self, audit_event: &AuditEvent) -> Vec<u64> {
         let number = self.events.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
         self.events.insert(number, audit_event.clone());

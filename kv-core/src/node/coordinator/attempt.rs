@@ -1,7 +1,8 @@
-//! One attempt at a transaction: the two phases under one sequence of a session, without any sending.
+//! The state machine of a single two-phase commit attempt, which runs under one session sequence number. This module
+//! produces steps but does not send them.
 //!
-//! The attempt prepares the keys of all other shards at once, and collects the answers. If all keys are locked, its
-//! next step is `Decide`; otherwise it is `Resolve`.
+//! An attempt prepares the keys on all non-primary shards concurrently, and collects the responses. If every key was
+//! locked, the next step is `Decide`. Otherwise it is `Resolve`.
 
 use std::collections::BTreeSet;
 
@@ -18,27 +19,30 @@ use crate::{
     state::ShardState,
 };
 
-/// A transaction under one sequence.
+/// A single attempt to commit a transaction with two-phase commit, under one session sequence number.
 pub(super) struct CommitAttempt {
     stamp: SessionStamp,
     owner: TransactionId,
     granted: Vec<GrantedLock>,
-    /// The number of keys whose `Prepare` is under way. Keys are counted, not steps: a split may divide a step.
+    /// Number of keys whose `Prepare` is still in flight. Keys are counted rather than steps, because a shard split may
+    /// divide a step.
     unanswered: usize,
-    /// Bytes of the values that the `Prepare`s have read.
+    /// Total size of the values returned by the `Prepare` steps, in bytes.
     read_bytes: usize,
-    /// The reason why it must not commit.
+    /// The reason why the attempt must abort, if there is one.
     abort_reason: Option<AbortReason>,
-    /// A refusal that says more than the abort that follows it.
+    /// The error that caused the abort, if it is more informative for the client than the abort itself.
     cause: Option<Error>,
-    /// Whether a `Decide` was sent.
+    /// Whether a `Decide` was sent, which means that the transaction may have committed.
     may_commit: bool,
-    /// If it only reads: the keys for which it has its [turn](super::readers).
+    /// The keys for which a read-only transaction holds the [turn](super::readers) among this node's readers. Empty for
+    /// other transactions.
     turns: BTreeSet<Key>,
 }
 
 impl CommitAttempt {
-    /// Begins an attempt, and returns its first step. `primary` is the state of the primary shard.
+    /// Starts a commit attempt, and returns it along with the first step to send. `primary` is the state of the primary
+    /// shard.
     pub(super) fn begin(
         transaction: &Transaction,
         stamp: SessionStamp,
@@ -48,11 +52,11 @@ impl CommitAttempt {
         debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = TransactionId::of(transaction, stamp);
 
-        // A transaction that is decided already locks nothing: a `Resolve` fetches its outcome. Nor does one whose
-        // session the primary shard does not know. The shard might open a session with that number later, and the
-        // transaction would be undecided again after its locks were freed.
+        // A transaction that is already decided takes no locks, and a `Resolve` fetches its outcome. The same applies
+        // if the primary shard does not know the transaction's session. The shard might later open a session with that
+        // id, which would make the transaction undecided again after its locks were released.
         let arc = primary.filter(|state| state.is_undecided(&owner)).and_then(ShardState::arc);
-        // The keys of the primary shard need no locks: the `Decide` checks and writes them in one entry.
+        // Keys in the primary shard need no locks, because `Decide` checks and writes them in a single Raft entry.
         let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
 
         let is_read_only = !turns.is_empty();
@@ -73,8 +77,8 @@ impl CommitAttempt {
         (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, is_read_only })))
     }
 
-    /// Takes the end of the `Prepare` for a `part` of the `whole` transaction. The node has room for `room_bytes` more
-    /// bytes of values. Returns how many of them the attempt has taken.
+    /// Handles the result of the `Prepare` for one `part` of the `whole` transaction. `budget_bytes` is the node's
+    /// remaining memory budget for read values. Returns how many bytes of that budget the attempt consumed.
     pub(super) fn handle_prepare_result(
         &mut self,
         whole: &Transaction,
@@ -88,11 +92,13 @@ impl CommitAttempt {
         self.unanswered -= keys.len();
 
         match result {
-            // The grant must name exactly the keys of the part, since the `Decide` relies on a lock for each.
+            // The response must list exactly the keys of this part, because `Decide` relies on each of them being
+            // locked.
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
                 return self.take_locks(whole, granted, budget_bytes);
             }
-            // The shard counts the requirements of its part, the caller those of the whole.
+            // The shard's requirement index refers to its part, but the client needs the index in the whole
+            // transaction.
             Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current })) => {
                 let unmet = part.requirements.get(requirement);
                 let requirement = whole.requirements.iter().position(|required| Some(required) == unmet);
@@ -103,13 +109,16 @@ impl CommitAttempt {
             Ok(StepAnswer::NotGranted(reason)) => self.mark_aborted(reason),
             Ok(StepAnswer::YieldToWriters(..)) => self.mark_aborted(AbortReason::Aborted),
             Ok(_) => self.fail(ErrorKind::Internal),
-            // The keys may be locked all the same. Their leader will find the locks, and resolve them.
+            // The keys may have been locked despite the error. If so, their shard's leader will find and resolve the
+            // locks.
             Err(kind) => self.fail(kind),
         }
         0
     }
 
-    /// Keeps the locks in any case, since they must be freed; keeps their values only if there is room.
+    /// Records the granted locks, and returns the size of the values retained. If the values exceed the transaction
+    /// size limit or `budget_bytes`, they are dropped and the attempt aborts. The locks are always recorded, because
+    /// they must be released later.
     fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
@@ -123,8 +132,8 @@ impl CommitAttempt {
         read
     }
 
-    /// `Decide` or `Resolve`; `None` while a `Prepare` is under way. Even an attempt that has failed waits for all
-    /// answers, because it needs the names of the locks to free them.
+    /// Returns the second-phase step, `Decide` or `Resolve`, or `None` while a `Prepare` is in flight. Even a failed
+    /// attempt waits for all responses, because it needs the lock ids to release the locks.
     pub(super) fn second_phase(&mut self, whole: &Transaction) -> Option<Step> {
         if self.unanswered > 0 {
             return None;
@@ -138,7 +147,7 @@ impl CommitAttempt {
         self.granted.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         assert!(self.granted.is_sorted_by(|one, other| one.key < other.key), "each key has one lock");
 
-        // The locks hold the values of their keys, so the primary shard's log need not.
+        // The locks already hold the values for their keys, so omit those values from the primary shard's Raft log.
         let mut transaction = Transaction { session: None, ..whole.clone() };
         for mutation in &mut transaction.mutations {
             if self.granted.binary_search_by(|granted| granted.key.cmp(&mutation.key)).is_ok() {
@@ -153,7 +162,7 @@ impl CommitAttempt {
         }))
     }
 
-    /// The step that aborts the transaction unless it is decided, and fetches the decision.
+    /// Returns a `Resolve` step, which aborts the transaction unless it is already decided, and fetches the decision.
     pub(super) fn resolve(&self) -> Step {
         assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
         debug_assert!(self.abort_reason.is_some(), "a coordinator resolves only an attempt that it has given up");
@@ -161,12 +170,14 @@ impl CommitAttempt {
         Step::Resolve(Resolve { owner: self.owner, floor: self.stamp.floor, reason, locks: self.locks() })
     }
 
-    /// Keeps the attempt from sending a `Decide`. Of several reasons the caller hears the one that says most.
+    /// Marks the attempt as aborted, so that it won't send a `Decide`. If there are several reasons, the most
+    /// informative one is kept for the client.
     pub(super) fn mark_aborted(&mut self, reason: AbortReason) {
         self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
     }
 
-    /// A step has got no answer, for this reason.
+    /// Aborts the attempt because one of its steps failed with `kind`. Full-disk and overload errors are saved, so that
+    /// they can be reported to the client.
     pub(super) fn fail(&mut self, kind: ErrorKind) {
         self.mark_aborted(AbortReason::Aborted);
         self.cause = self.cause.take().or(match kind {
@@ -181,7 +192,8 @@ impl CommitAttempt {
         });
     }
 
-    /// What a caller may be told who hears no decision.
+    /// Returns the outcome to report to the client if no decision is available: unknown once a `Decide` was sent, and
+    /// otherwise not applied.
     pub(super) fn outcome(&self) -> Outcome {
         if self.may_commit { Outcome::Unknown } else { Outcome::NotApplied }
     }
@@ -190,7 +202,7 @@ impl CommitAttempt {
         self.unanswered == 0
     }
 
-    /// The position of the transaction's primary key.
+    /// Returns the ring position of the transaction's primary key.
     pub(super) fn primary(&self) -> Position {
         self.owner.primary
     }

@@ -1,12 +1,14 @@
-//! Ends the locks and lists that no coordinator ends: it has died, is cut off, or its `Prepare` came late.
+//! Cleans up the locks and commit list entries that a coordinator left behind because it crashed, was partitioned, or
+//! its `Prepare` arrived late.
 //!
-//! Once a second the node scans the shards that it leads. For a lock that it sees for the second time it sends
-//! `Resolve` to the primary shard, which aborts an undecided transaction and says how to finish the lock. A listed lock
-//! that it sees for the second time it finishes, and then has it forgotten. So a dead coordinator blocks a key for up
-//! to two seconds and two syncs, while the shards have leaders.
+//! Once per second, the node scans the shards that it leads. If a lock appears in two consecutive scans, the node sends
+//! `Resolve` to the primary shard, which aborts the transaction if it is undecided and replies with how to finish the
+//! lock. If a commit list entry appears in two consecutive scans, the node sends `Finish` for the lock and then
+//! `Forget`. As long as the shards have leaders, a crashed coordinator therefore blocks a key for at most two seconds
+//! plus two WAL syncs.
 //!
-//! Invariant: safety does not depend on these times. A transaction that is only slow is aborted, and its client begins
-//! again.
+//! Invariant: safety does not depend on this timing. A transaction that is merely slow is aborted, and its client
+//! retries it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,41 +26,45 @@ use crate::{
     turn::Context,
 };
 
-/// Microseconds between two scans.
+/// The interval between scans for abandoned locks, in microseconds.
 const SCAN_MICROS: u64 = 1_000_000;
-/// A scan sends no step while the node has so many under way. The next scan tries again.
+/// Lock recovery sends no steps while the node has this many in flight. The next scan retries the skipped ones.
 const PENDING_STEPS_MAX: usize = 16_384;
 
-/// The locks that this node watches, and those that it has finished.
+/// Detects and releases locks that their coordinator abandoned, and removes finished locks from the commit lists.
 #[derive(Default)]
 pub(super) struct LockRecovery {
-    /// Ticks since the last scan.
+    /// Number of ticks since the last scan for abandoned locks.
     ticks: u64,
-    /// The locks that the last scan saw in their shards.
+    /// The locks that were held during the previous scan, in the shards that this node leads.
     seen_locks: BTreeSet<LockId>,
-    /// The locks that it saw on lists.
+    /// The locks that were on a primary shard's commit list during the previous scan.
     seen_listed: BTreeSet<LockId>,
-    /// Finished locks that the next tick takes off their lists.
+    /// Finished locks that the next tick removes from their commit lists, each with the position of its transaction's
+    /// primary key.
     finished: Vec<(Position, LockId)>,
 }
 
-/// Locks that have stood for two scans, and that no step of this node frees.
+/// Locks that appeared in two consecutive scans, and that none of this node's in-flight steps is releasing.
 #[derive(Default)]
 struct AbandonedLocks {
-    /// In their shards, by their transactions.
+    /// The locks that are still held in their shards, grouped by transaction.
     locks: BTreeMap<TransactionId, Vec<LockId>>,
-    /// On lists, by the primary keys of their transactions. All of them are committed.
+    /// The locks that are still on a commit list, grouped by the position of their transaction's primary key. All of
+    /// these transactions have committed.
     listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
 
 impl LockRecovery {
-    /// The writes of these listed locks are done. One `Forget` at the next tick serves all transactions until then.
+    /// Schedules `locks`, whose writes have been applied, for removal from their commit list. The next tick batches the
+    /// locks of all transactions into one `Forget` step.
     pub(super) fn forget_soon(&mut self, primary: Position, locks: impl Iterator<Item = LockId>) {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }
 
     pub(super) fn tick(&mut self, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
-        // A list keeps a committed lock until its write is done. These are done, and leave their lists in one step.
+        // A committed lock stays on the commit list until its write is applied. These locks are finished, so remove
+        // them in a batch.
         for locks in std::mem::take(&mut self.finished).chunks(TRANSACTION_KEYS_MAX) {
             sender.send(Step::Forget(locks.to_vec()), StepPurpose::Forget, shards, cx);
         }
@@ -70,7 +76,8 @@ impl LockRecovery {
         self.ticks = 0;
 
         let AbandonedLocks { locks, listed } = self.scan(shards.replicas, &sender.locks_being_freed());
-        // A lock is never freed on suspicion: its transaction may have committed. The primary shard knows.
+        // Never release a lock just because it looks abandoned: its transaction may have committed. Only the primary
+        // shard knows the outcome.
         let resolves = locks.iter().flat_map(|(owner, locks)| {
             let resolve = |locks: &[LockId]| Resolve {
                 owner: *owner,
@@ -81,7 +88,7 @@ impl LockRecovery {
             locks.chunks(TRANSACTION_KEYS_MAX).map(move |locks| (owner.primary, Step::Resolve(resolve(locks))))
         });
 
-        // A lock stands on a list only if its transaction has committed, so it is finished without a question.
+        // A lock is on a commit list only if its transaction committed, so it can be finished without a `Resolve`.
         let finishes = listed.iter().flat_map(|(primary, locks)| {
             locks.chunks(TRANSACTION_KEYS_MAX).map(|locks| (*primary, Step::Finish(locks.to_vec())))
         });
@@ -96,8 +103,8 @@ impl LockRecovery {
     }
 
     fn scan(&mut self, replicas: &Replicas, being_freed: &BTreeSet<LockId>) -> AbandonedLocks {
-        // A lock that one scan sees most likely belongs to a running transaction. Only one that two scans see counts as
-        // abandoned.
+        // A lock found by a single scan most likely belongs to a running transaction. It only counts as abandoned if
+        // two consecutive scans find it.
         let old_locks = std::mem::take(&mut self.seen_locks);
         let old_listed = std::mem::take(&mut self.seen_listed);
         let mut abandoned = AbandonedLocks::default();

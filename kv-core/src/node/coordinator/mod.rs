@@ -1,14 +1,14 @@
-//! Coordinates transactions over shards by two-phase commit, and runs the steps that other coordinators send.
+//! Coordinates cross-shard transactions with two-phase commit, and executes the steps sent by other coordinators.
 //!
-//! [`Step`] defines what each step does to a shard. This page tells who sends the steps, in which order, and why the
-//! sender may crash at any moment.
+//! [`Step`] defines the effect of each step on a shard. This page describes who sends the steps, in what order, and why
+//! it is safe for the sender to crash at any point.
 //!
 //! # The protocol
 //!
-//! A transaction's *primary key* is the head of its topic's partition, or else the key of its first increment, write,
-//! requirement or read, in this order. The shard of that key is its *primary shard*, and the node that leads it is the
-//! coordinator. Every step is an entry in the Raft log of one shard, so a step that was answered survives the loss of
-//! any minority.
+//! A transaction's *primary key* is the head key of its topic partition, or otherwise the key of its first increment,
+//! write, requirement or read, in that order of precedence. The shard that owns this key is the *primary shard*, and
+//! the node that leads that shard is the coordinator. Every step is an entry in one shard's Raft log, so an
+//! acknowledged step survives the loss of any minority of replicas.
 //!
 //! ```text
 //! client           coordinator          primary shard          other shards
@@ -22,44 +22,48 @@
 //!   |                  |-- Forget ----------->|                      |  locks leave the list
 //! ```
 //!
-//! The *list* is part of the primary shard's state: the locks of committed transactions whose writes may not be done
-//! yet. If a `Prepare` fails, the coordinator sends `Resolve` in place of `Decide`. `Resolve` aborts a transaction
-//! unless it has an outcome already, and answers with the outcome that holds.
+//! The *commit list* ("list" in the diagram) is part of the primary shard's state. It holds the locks of committed
+//! transactions whose writes may not have been applied yet. If a `Prepare` fails, the coordinator sends `Resolve`
+//! instead of `Decide`. `Resolve` aborts the transaction unless it already has an outcome, and returns the final
+//! outcome.
 //!
-//! Textbook two-phase commit blocks while its coordinator is down, because only the coordinator's log has the decision.
-//! Here the coordinator has no log. The decision is whichever of `Decide` and `Resolve` stands first in the log of the
-//! primary shard, and anybody may ask for it. Each lock names its transaction, and so leads to that shard.
+//! Textbook two-phase commit blocks while the coordinator is down, because the decision is only in the coordinator's
+//! log. Here the coordinator has no log. The decision is made by whichever of `Decide` and `Resolve` comes first in the
+//! primary shard's Raft log, and any node can query it. Each lock identifies its transaction, and thereby the primary
+//! shard.
 //!
 //! # If the coordinator crashes
 //!
-//! - **Before `Decide`**: locks are left, and no outcome. The leader of a locked shard sends `Resolve`, which aborts
-//!   the transaction, and then frees the locks.
-//! - **While `Decide` is under way**: the same `Resolve` races with it. The log of the primary shard orders the two,
-//!   and the second only reads the outcome of the first.
-//! - **Before `Finish`**: locks are left, and the list that names them. Either leader sends `Finish`, which does the
-//!   write of each lock on the list.
-//! - **Before `Forget`**: only the list is left. The leader of the primary shard sends `Finish` again, which finds no
-//!   lock and does nothing, and then `Forget`.
+//! - **Before `Decide`**: locks remain, and there is no outcome. The leader of a shard with locks sends `Resolve`,
+//!   which aborts the transaction, and then releases the locks.
+//! - **While `Decide` is in flight**: that `Resolve` races with the `Decide`. The primary shard's Raft log orders them,
+//!   and the second one just reads the outcome of the first.
+//! - **Before `Finish`**: the locks and their commit list entries remain. The leader of either shard sends `Finish`,
+//!   which applies the write of each listed lock.
+//! - **Before `Forget`**: only the commit list entries remain. The primary shard's leader resends `Finish`, which finds
+//!   no lock and does nothing, and then sends `Forget`.
 //!
-//! A coordinator that is only slow or cut off looks the same to the others. That is safe too: its late `Decide` reads
-//! the abort, and a late `Prepare` makes a new lock, which is on no list and is freed without a write. A client that
-//! retries at a new leader gives the transaction a second coordinator; both use the client's session and sequence, so
-//! both read the one outcome.
+//! Other nodes can't distinguish a slow or partitioned coordinator from a crashed one. That case is also safe: a late
+//! `Decide` reads the abort, and a late `Prepare` creates a new lock, which is not on the commit list and is released
+//! without a write. If a client retries on a new leader, the transaction gets a second coordinator. Both use the
+//! client's session and sequence number, so both read the same outcome.
 //!
-//! Three rules follow for the code here:
+//! The code in this module therefore follows three rules:
 //!
-//! - A coordinator may give up, but never tells its caller of an abort that the primary shard has not recorded.
-//! - Only the list commits a lock, not the outcome. A session forgets outcomes, while the list stays until every write
-//!   is done.
-//! - Nothing here has to outlive the process. The locks and lists in the shards say all that is left to do.
+//! - A coordinator may give up, but it never reports an abort to the client unless the primary shard has recorded it.
+//! - Whether a lock commits is determined by the commit list, not by the transaction's outcome. Sessions discard
+//!   outcomes, whereas list entries remain until their writes are applied.
+//! - No coordinator state has to survive a restart. The locks and commit lists in the shards describe all remaining
+//!   work.
 //!
-//! # The parts
+//! # Submodules
 //!
-//! - [`transactions`] takes a client's transaction to its answer, by one [`attempt`] or several. [`sessions`] gives a
-//!   session to callers without one, and [`readers`] lets transactions that only read take turns.
-//! - [`step_sender`] gets a step to the leader of its shard: by [`own_requests`] if that is here, and by [`relayed_steps`] if
-//!   it is cut off from this node.
-//! - [`lock_recovery`] ends what other coordinators have left.
+//! - [`transactions`] drives a client's transaction to completion, making more than one [`attempt`] if necessary.
+//!   [`sessions`] provides sessions for clients that have none, and [`readers`] queues read-only transactions that need
+//!   the same keys.
+//! - [`step_sender`] delivers a step to its shard's leader. It uses [`own_requests`] if the leader is local, and
+//!   [`relayed_steps`] if the leader is unreachable from this node.
+//! - [`lock_recovery`] cleans up the locks that other coordinators left behind.
 
 mod attempt;
 mod lock_recovery;
@@ -94,7 +98,7 @@ use crate::{
     },
 };
 
-/// A node's part in transactions over shards.
+/// A node's two-phase commit coordinator for cross-shard transactions. It also handles steps from other coordinators.
 #[derive(Default)]
 pub(super) struct Coordinator {
     transactions: Transactions,
@@ -103,7 +107,8 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    /// Takes a transaction whose keys have several hash tags. It is answered now, or later, exactly once.
+    /// Starts coordinating a transaction whose keys have more than one hash tag. The request gets exactly one reply,
+    /// either immediately or later.
     pub(super) fn coordinate(
         &mut self,
         request: &Request,
@@ -119,7 +124,8 @@ impl Coordinator {
         }
     }
 
-    /// A peer sends a step, under a number of its own. The peer need not hold the shard.
+    /// Handles a two-phase commit step from the peer `from`, which identifies the step by `number`. The peer does not
+    /// need to have a replica of the shard.
     pub(super) fn handle_step_request(
         &mut self,
         from: NodeId,
@@ -129,8 +135,8 @@ impl Coordinator {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_>,
     ) {
-        // A step that comes on a detour is passed on to the leader. Any other goes to the replica here like a client's
-        // request, and its reply goes back to the peer.
+        // A step with the relay flag is forwarded to the leader. Any other step is submitted to the local replica like
+        // a client request, and the reply is sent back to the peer.
         if let Some((shard, step)) =
             self.sender.relayed_steps.relay_step(from, number, StepRecipient::decode(shard), step, shards.replicas, cx)
         {
@@ -139,7 +145,7 @@ impl Coordinator {
         }
     }
 
-    /// The result of a step comes, from a peer or from a replica here.
+    /// Handles the response to a two-phase commit step, from either a peer or a local replica.
     pub(super) fn handle_step_response(
         &mut self,
         from: NodeId,
@@ -153,7 +159,8 @@ impl Coordinator {
         }
     }
 
-    /// Goes on from a step that has its answer, or was given up: each arm is an arrow of the protocol.
+    /// Advances the protocol after a step received its response or was abandoned. Each match arm corresponds to an
+    /// arrow in the module's protocol diagram.
     fn handle_ended_step(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
@@ -170,28 +177,29 @@ impl Coordinator {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());
                 sender.finish(primary, resolve.locks, &listed, shards, cx);
             }
-            // Only now may the locks leave the list: until their writes are done, it is the only proof of the commit.
+            // Only now may the locks be removed from the commit list. Until their writes are applied, the list is the
+            // only record that they committed.
             (StepPurpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
                 let committed = locks.into_iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
                 recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
             }
-            // No caller waits for the other steps. If they fail, lock recovery finds their work again.
+            // No client is waiting for the remaining steps. If they fail, lock recovery redoes their work.
             _ => {}
         }
     }
 
-    /// Takes the replies to the node's own requests out of the outputs, from the output `first` on.
+    /// Moves the replies to the node's internal requests from `outputs[first..]` into a queue for `handle_replies`.
     #[inline]
     pub(super) fn take_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
         self.sender.own_requests.take_replies(first, outputs);
     }
 
-    /// Whether replies were taken and not yet handled.
+    /// Checks whether any replies to the node's internal requests are waiting to be handled.
     pub(super) fn has_replies(&self) -> bool {
         self.sender.own_requests.has_replies()
     }
 
-    /// Goes on with the replies that were taken. Returns whether that has given replicas here new requests.
+    /// Handles the replies collected by `take_replies`. Returns whether this submitted new requests to local replicas.
     pub(super) fn handle_replies(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) -> bool {
         let submitted = self.sender.own_requests.submitted();
         for (asker, result) in self.sender.own_requests.drain_replies() {
@@ -208,7 +216,7 @@ impl Coordinator {
         self.sender.own_requests.submitted() > submitted
     }
 
-    /// Retries steps, answers callers whose deadline has passed, and looks for locks that were left behind.
+    /// Retries steps, times out requests whose deadline has passed, and scans for abandoned locks.
     pub(super) fn tick(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         self.sender.relayed_steps.tick(cx.steady);
         self.retry_due_steps(shards, cx);
@@ -216,7 +224,7 @@ impl Coordinator {
         self.recovery.tick(&mut self.sender, shards, cx);
     }
 
-    /// Goes on with the steps that have waited long enough, or whose receiver is lost.
+    /// Retries or abandons the steps whose timeout or backoff has elapsed, or whose target peer is lost.
     pub(super) fn retry_due_steps(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         for number in self.sender.due(cx.steady, cx.health) {
             if let Some(ended) = self.sender.time_out(number, shards, cx) {
@@ -225,18 +233,19 @@ impl Coordinator {
         }
     }
 
-    /// The node's clock went back by so much. Only the deadlines of callers go by it; steps go by the steady clock.
+    /// Adjusts client deadlines after the node's clock jumped back by `micros`. Step timeouts use the steady clock, and
+    /// need no adjustment.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.transactions.clock_went_back(micros);
     }
 
-    /// Whether no step is under way.
+    /// Checks whether the coordinator has no steps in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.sender.pending_count() == 0
     }
 }
 
-/// The reply of a replica here to a step, as a peer would send it.
+/// Converts a local replica's reply to a step into the form in which a peer would send it.
 fn step_result(reply: Result<Answer, Error>) -> Result<StepAnswer, StepFailure> {
     match reply {
         Ok(Answer::Stepped(answer)) => Ok(*answer),

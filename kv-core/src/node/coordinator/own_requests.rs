@@ -1,7 +1,8 @@
-//! Requests that the node gives to its own replicas: steps, and the opening of its own sessions.
+//! Internal requests that a node submits to its own replicas, either to apply two-phase commit steps or to open the
+//! node's own sessions.
 //!
-//! They take the same way as the request of a client, under a number of the node's own. So their replies appear among
-//! the outputs of a turn, and the node takes them out again before the turn ends.
+//! They follow the same path as client requests, but use ids from a range reserved for the node. Their replies
+//! therefore appear in the outputs of an event loop turn, from which the node removes them before the turn ends.
 
 use std::collections::BTreeMap;
 
@@ -17,21 +18,21 @@ use crate::{
     },
 };
 
-/// A replica has so many microseconds for the step of another node.
+/// The timeout for handling a two-phase commit step from another node, in microseconds.
 pub(super) const PEER_STEP_TIMEOUT_MICROS: u64 = 5_000_000;
 
-/// The party that waits for the reply of a replica here.
+/// The origin of an internal request, which determines where the local replica's reply is delivered.
 #[derive(Clone, Copy)]
 pub(super) enum Requester {
-    /// The step that this node sends under this number.
+    /// This node's step sender, with the number of the pending step.
     Step(u64),
-    /// A peer, with its number for the step.
+    /// A peer that sent a step, with the step number that the peer assigned.
     Peer(NodeId, u64),
-    /// The transactions that wait for the node's session in this shard.
+    /// The transactions that are waiting for the node to open its session in the given shard.
     Session(ShardId),
 }
 
-/// The node's own requests, until their replies are handled.
+/// Tracks a node's internal requests to its own replicas, from submission until their replies are handled.
 #[derive(Default)]
 pub(super) struct OwnRequests {
     waiting: BTreeMap<RequestId, Requester>,
@@ -40,7 +41,7 @@ pub(super) struct OwnRequests {
 }
 
 impl OwnRequests {
-    /// Gives a replica here a request, which it must answer within so many microseconds.
+    /// Submits `operation` to the local replica of `shard`, with a timeout of `micros` microseconds.
     pub(super) fn submit(
         &mut self,
         requester: Requester,
@@ -61,12 +62,12 @@ impl OwnRequests {
         }
     }
 
-    /// The number of requests since the start.
+    /// Returns the number of internal requests submitted since the node started.
     pub(super) fn submitted(&self) -> u64 {
         self.submitted
     }
 
-    /// Takes the replies out of the outputs, from the output `first` on.
+    /// Moves the replies to internal requests from `outputs[first..]` into the reply queue.
     #[inline]
     pub(super) fn take_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
         if self.waiting.is_empty() {

@@ -1,11 +1,12 @@
-//! The order in which this node's read-only transactions get the keys that they must lock.
+//! Per-key queues that order this node's read-only transactions when they need to lock the same keys.
 //!
-//! Locks are exclusive, so readers of one key would abort each other: they take turns here. When a key's leader says
-//! that writers have it for a while, its readers wait here too. If they tried meanwhile, they would lock their other
-//! keys for nothing, and the writers of those would close them in turn.
+//! Locks are exclusive, so concurrent readers of a key would abort each other. These queues make them take turns
+//! instead. Readers also wait here while a key's leader has temporarily reserved the key for writers. If they retried
+//! during that time, they would needlessly lock their other keys, and the writers of those keys would then get them
+//! reserved too.
 //!
-//! Invariant: this only delays attempts. It holds the keys of open transactions, which are bounded, and those that
-//! writers have, for up to a second.
+//! Invariant: the queues only delay attempts. They hold the keys of open transactions, whose number is bounded, and the
+//! keys reserved for writers, for up to one second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,14 +20,15 @@ use crate::{
     state::ShardState,
 };
 
-/// Longest wait that a key's leader can demand.
+/// Maximum time for which a shard leader can make readers yield a key to writers, in microseconds.
 const CLOSED_MICROS_MAX: u64 = 1_000_000;
 
-/// The keys that readers have or wait for. Its times are those of the node's steady clock.
+/// Wait queues for the keys that read-only transactions are using or waiting for. All times are from the node's steady
+/// clock.
 #[derive(Default)]
 pub(super) struct ReaderQueues {
     keys: BTreeMap<Key, KeyQueue>,
-    /// Keys that may have become free.
+    /// Keys that may have become free, and whose waiters need to be checked.
     freed: Vec<Key>,
 }
 
@@ -34,7 +36,7 @@ pub(super) struct ReaderQueues {
 struct KeyQueue {
     is_taken: bool,
     closed_until: Option<Time>,
-    /// Numbers of transactions, the oldest first.
+    /// The numbers of the transactions that are waiting for the key, oldest first.
     waiting: VecDeque<u64>,
 }
 
@@ -45,8 +47,9 @@ impl KeyQueue {
 }
 
 impl ReaderQueues {
-    /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no
-    /// leader would tell it to give way, and readers that take turns would hold a key all the time.
+    /// Returns the keys for which `transaction` must queue behind other readers: for a read-only transaction, the keys
+    /// that it must lock, and otherwise none. Queueing is disabled below level 3, because leaders would never make the
+    /// readers yield, so a queue of readers could hold a key indefinitely.
     pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
         let takes_turns =
             |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;
@@ -54,13 +57,13 @@ impl ReaderQueues {
         transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
     }
 
-    /// Whether all keys of a transaction are free. If not, it waits for one of them.
+    /// Returns whether all of `keys` are free. If not, queues `transaction` on one of the busy keys.
     pub(super) fn admit(&mut self, transaction: u64, keys: &BTreeSet<Key>) -> bool {
         let busy = keys.iter().find(|key| self.keys.get(key).is_some_and(|turns| !turns.is_free()));
         busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(transaction)).is_none()
     }
 
-    /// An attempt begins.
+    /// Marks `keys` as in use by a commit attempt that is starting. They must all be free.
     pub(super) fn take(&mut self, keys: &BTreeSet<Key>) {
         for key in keys {
             let turns = self.keys.entry(key.clone()).or_default();
@@ -69,7 +72,7 @@ impl ReaderQueues {
         }
     }
 
-    /// An attempt has ended.
+    /// Releases the keys of a finished commit attempt, so that waiting readers can proceed.
     pub(super) fn release(&mut self, keys: BTreeSet<Key>) {
         for key in keys {
             let turns = self.keys.entry(key.clone()).or_default();
@@ -79,14 +82,15 @@ impl ReaderQueues {
         }
     }
 
-    /// Writers have a key of an attempt for so many microseconds.
+    /// Blocks readers from `key` for `micros` microseconds, because its leader reserved it for writers.
     pub(super) fn close(&mut self, key: &Key, micros: u64, steady: Time) {
         if let Some(turns) = self.keys.get_mut(key) {
             turns.closed_until = Some(steady.plus_micros(micros.min(CLOSED_MICROS_MAX)));
         }
     }
 
-    /// Opens the keys whose time has come, and forgets the transactions that wait no longer.
+    /// Unblocks the keys whose reservation for writers has expired, and dequeues the transactions for which `waits`
+    /// returns false.
     pub(super) fn tick(&mut self, steady: Time, waits: impl Fn(u64) -> bool) {
         for (key, turns) in &mut self.keys {
             turns.waiting.retain(|transaction| waits(*transaction));
@@ -96,10 +100,10 @@ impl ReaderQueues {
         }
     }
 
-    /// The next transaction that has waited for a key which is free now.
+    /// Dequeues the next transaction that was waiting for a key that is now free.
     pub(super) fn next(&mut self) -> Option<u64> {
-        // A key stays on the list while it is free and has waiters. The waiter that is returned may be gone, or may
-        // have to wait for another key, and then the next one gets its turn.
+        // A key stays in `freed` while it is free and has waiters. The returned waiter may no longer exist, or may have
+        // to wait for another key, in which case the next waiter gets its turn.
         while let Some(key) = self.freed.last() {
             if let Some(turns) = self.keys.get_mut(key).filter(|turns| turns.is_free()) {
                 if let Some(transaction) = turns.waiting.pop_front() {

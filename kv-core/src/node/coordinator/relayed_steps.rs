@@ -1,9 +1,10 @@
-//! Steps for a leader that their node can't reach.
+//! Relays two-phase commit steps through a follower when the sending node cannot reach the shard's leader.
 //!
-//! A replica that names such a leader gets the step once more, with a mark in the shard's id. It passes the step on to
-//! the leader, and the answer back. Steps may come late and twice in any case, so the detour needs no further rule.
+//! If a replica redirects the sender to an unreachable leader, the sender resends the step to that replica with a relay
+//! flag set in the shard id. The replica forwards the step to the leader, and forwards the response back. Steps must
+//! already tolerate being delayed or duplicated, so relaying needs no additional safety rules.
 //!
-//! Single calls and the steps of transactions are relayed in this way. Changes of members, shards and users are not.
+//! Individual requests and transaction steps are relayed this way. Changes to members, shards and users are not.
 
 use std::collections::BTreeMap;
 
@@ -47,15 +48,16 @@ impl StepRecipient {
     }
 }
 
-/// The steps that this node has passed on, by its own numbers for them.
+/// The steps that this node has relayed for peers and that await a response, keyed by the step number that this node
+/// assigned.
 #[derive(Default)]
 pub(super) struct RelayedSteps(BTreeMap<u64, RelayedStep>);
 
 struct RelayedStep {
     sender: NodeId,
-    /// The sender's number for the step.
+    /// The step number that the original sender assigned.
     number: u64,
-    /// The time of the steady clock at which this node forgets it.
+    /// The steady clock time at which this node stops waiting for a response and drops the entry.
     until: Time,
 }
 
@@ -66,7 +68,8 @@ impl RelayedSteps {
         is_cut_off && view.level() >= Level::DETOURS
     }
 
-    /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
+    /// Forwards a step to the shard's leader if `recipient` requests relaying and the leader is on another node.
+    /// Otherwise returns the step and its shard, for the local replica to handle.
     pub(super) fn relay_step(
         &mut self,
         sender: NodeId,
@@ -84,12 +87,12 @@ impl RelayedSteps {
         let Some(to) = leader.filter(|leader| *leader != cx.node) else { return Some((shard, step)) };
         let own = cx.unique.next_number();
         self.0.insert(own, RelayedStep { sender, number, until: cx.steady.plus_micros(PEER_STEP_TIMEOUT_MICROS) });
-        // The step goes on without the mark, so it is passed on at most once.
+        // Clear the relay flag, so that a step is relayed at most once.
         cx.send(to, PeerMessage::Step { shard: StepRecipient::Replica(shard).encode(), number: own, step });
         None
     }
 
-    /// Passes a leader's answer back, if it is for such a step.
+    /// Forwards the leader's response to the original sender, if `own` is the number of a step that this node relayed.
     pub(super) fn relay_response(
         &mut self,
         own: u64,
@@ -102,7 +105,7 @@ impl RelayedSteps {
         }
     }
 
-    /// Forgets the steps that got no answer in time.
+    /// Drops the relayed steps that timed out without a response.
     pub(super) fn tick(&mut self, steady: Time) {
         self.0.retain(|_, passed| steady < passed.until);
     }

@@ -1,7 +1,8 @@
-//! The node's own sessions, for transactions whose callers have none.
+//! Sessions that the node opens on behalf of clients that send transactions without one.
 //!
-//! The primary shard records a decision as the outcome of a sequence in a session. So every transaction over shards
-//! needs one, and the node keeps one in each shard in which it has coordinated for such a caller.
+//! The primary shard records a commit decision as the outcome of a sequence number in a session, so every cross-shard
+//! transaction needs a session. The node keeps one in each shard for which it has coordinated a transaction that had
+//! none.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +17,24 @@ use crate::{
     turn::{io::Answer, settings::Settings},
 };
 
-/// The node's session in each shard; `None` while it is being opened.
+/// The node's internal session in each shard, for transactions that have no client session. An entry is `None` while
+/// the session is being opened.
 #[derive(Default)]
 pub(super) struct OwnSessions(BTreeMap<ShardId, Option<(SessionId, Window)>>);
 
-/// The reason why a transaction has to wait for its sequence.
+/// The reason why a transaction can't be assigned a session sequence number yet.
 pub(super) enum NoSequence {
-    /// The session has as many open sequences as the shard remembers.
+    /// The session already has the maximum number of outstanding sequence numbers that the shard tracks.
     WindowFull,
-    /// The session is being opened.
+    /// The node's session in the shard is still being opened.
     Opening,
-    /// The shard has no session of this node's, or has dropped it. The caller must have one opened.
+    /// The node has no session in the shard, or the shard dropped it. The caller must submit a request to open one.
     MustOpen,
 }
 
 impl OwnSessions {
-    /// Takes the next sequence of the node's session in a shard with this state.
+    /// Allocates the next sequence number in the node's session for `shard`. `state` is used to check that the shard
+    /// still has the session.
     pub(super) fn take(&mut self, shard: ShardId, state: Option<&ShardState>) -> Result<SessionStamp, NoSequence> {
         match self.0.get_mut(&shard) {
             Some(Some((session, window))) if state.is_some_and(|state| state.session(*session).is_some()) => {
@@ -47,9 +50,10 @@ impl OwnSessions {
         }
     }
 
-    /// The attempt with this sequence has ended, so the shard may forget its outcome.
+    /// Marks the sequence number in `stamp` as complete, which allows the shard to discard its outcome.
     pub(super) fn close(&mut self, shard: ShardId, stamp: SessionStamp) {
-        // The shard may have dropped the attempt's session meanwhile, and its sequence means nothing in the new one.
+        // The shard may have dropped the attempt's session in the meantime, and its sequence number is meaningless in
+        // the new session.
         if let Some(Some((session, window))) = self.0.get_mut(&shard)
             && *session == stamp.session
         {
@@ -57,7 +61,7 @@ impl OwnSessions {
         }
     }
 
-    /// The replica has answered the request for a session.
+    /// Records the result of the request to open the node's session in `shard`.
     pub(super) fn opened(&mut self, shard: ShardId, result: &Result<Answer, Error>, settings: &Settings) {
         let before = self.0.remove(&shard);
         debug_assert!(matches!(before, Some(None)), "the node opens one session at a time in a shard");

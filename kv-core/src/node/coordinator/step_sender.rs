@@ -1,8 +1,8 @@
-//! Gets a step to the leader of its shard, here or at a peer.
+//! Delivers two-phase commit steps to shard leaders, whether local or remote.
 //!
-//! The sender repeats a step until it has an answer, or until its [`Relay`] gives up. Before each sending it divides
-//! the step by the map, so that the step follows a split. A step that is given up does no harm: lock recovery ends what
-//! it has left.
+//! A step is retried until it gets a response or its [`Relay`] gives up. Before each send, the step is divided
+//! according to the current shard map, so it reaches the right shards after a split. Abandoning a step is safe, because
+//! lock recovery cleans up whatever it leaves behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,49 +22,51 @@ use crate::{
     turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
 
-/// A `Prepare` is given up after so many microseconds, because the transaction holds other locks meanwhile.
+/// The timeout for a `Prepare` step, in microseconds. It is short because the transaction holds other locks in the
+/// meantime.
 const PREPARE_TIMEOUT_MICROS: u64 = 2_000_000;
-/// All other steps are given up after so many microseconds.
+/// The timeout for all two-phase commit steps other than `Prepare`, in microseconds.
 const STEP_TIMEOUT_MICROS: u64 = 10_000_000;
 
-/// The steps that this node has under way, and the three ways that they take.
+/// Sends and retries this node's two-phase commit steps. A step goes to a local replica, directly to a peer, or to a
+/// peer that relays it.
 #[derive(Default)]
 pub(super) struct StepSender {
     pending: BTreeMap<u64, PendingStep>,
-    /// The node to try first for each shard without a replica here: the one that answered last, or the next behind a
-    /// silent one.
+    /// The presumed leader of each shard that has no local replica, which is tried first. It is the node that responded
+    /// most recently, or the replica after one that was unresponsive.
     leaders: BTreeMap<ShardId, NodeId>,
     pub(super) own_requests: OwnRequests,
     pub(super) relayed_steps: RelayedSteps,
 }
 
-/// A step under way. Its times are those of the node's steady clock.
+/// A two-phase commit step that is in flight or waiting to be retried. Its times are from the node's steady clock.
 struct PendingStep {
     step: Step,
     purpose: StepPurpose,
     deadline: Time,
-    /// Made at the first sending.
+    /// The retry state that chooses which replica to try next. It is created when the step is first sent.
     relay: Option<Relay>,
-    /// The node and the shard whose answer it waits for; `None` in a pause.
+    /// The node and shard from which a response is expected, or `None` while waiting to retry.
     sent_to: Option<(NodeId, ShardId)>,
-    /// The end of that wait or pause.
+    /// The time at which the response times out, or at which the retry backoff ends.
     due: Time,
-    /// The node that it waits for was told to pass it on.
+    /// Whether the step was already resent with a request to relay it to the leader.
     is_relayed: bool,
 }
 
-/// The reason for sending a step.
+/// The reason why a two-phase commit step was sent, which determines how its result is handled.
 #[derive(Clone, Copy)]
 pub(super) enum StepPurpose {
-    /// The transaction with this number waits for it.
+    /// The open transaction with the given number is waiting for the step's result.
     Transaction(u64),
-    /// It frees locks of transactions whose primary key is at this position.
+    /// The step releases the locks of transactions whose primary key is at the given ring position.
     Unlock(Position),
-    /// It takes finished locks off lists.
+    /// The step removes finished locks from commit lists.
     Forget,
 }
 
-/// A step that has its answer, or was given up. One that was given up may be applied all the same.
+/// A two-phase commit step that received a response or was abandoned. An abandoned step may still be applied.
 pub(super) struct EndedStep {
     pub(super) step: Step,
     pub(super) purpose: StepPurpose,
@@ -92,7 +94,7 @@ impl PendingStep {
 }
 
 impl StepSender {
-    /// Sends a step, in as many parts as it has shards. Each part ends by itself.
+    /// Sends `step`, divided into one part per shard. Each part completes independently.
     pub(super) fn send(
         &mut self,
         step: Step,
@@ -106,11 +108,12 @@ impl StepSender {
         self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
     }
 
-    /// Frees locks, given those of them that the primary shard has `listed`.
+    /// Sends a `Finish` step that releases `locks`. The locks in `listed`, the primary shard's commit list, are
+    /// committed, and the rest are aborted.
     ///
-    /// Only the list commits a lock, whatever the decision says. A committed transaction may have a lock that is not
-    /// listed: a late `Prepare` has locked the key again after the `Finish`. And a forgotten one may have a lock that
-    /// is.
+    /// Only the commit list determines whether a lock commits, regardless of the transaction's decision. A committed
+    /// transaction can have an unlisted lock, if a late `Prepare` relocked the key after the `Finish`. Conversely, a
+    /// transaction whose outcome was discarded can still have a listed lock.
     pub(super) fn finish(
         &mut self,
         primary: Position,
@@ -123,7 +126,8 @@ impl StepSender {
         self.send(Step::Finish(locks), StepPurpose::Unlock(primary), shards, cx);
     }
 
-    /// A step that stays whole keeps its number, so that a late answer to an earlier sending counts.
+    /// Divides a step by shard and sends each part. A step that is not divided keeps its `number`, so that a late
+    /// response to an earlier send is still accepted.
     fn send_parts(
         &mut self,
         number: Option<u64>,
@@ -132,8 +136,8 @@ impl StepSender {
         cx: &mut Context<'_>,
     ) {
         let PendingStep { step, purpose, deadline, relay, .. } = whole;
-        // The map may have changed since the last sending. If a split has divided the step, each part gets a number and
-        // a relay of its own, so that a late answer to the whole is not taken for that of a part.
+        // The shard map may have changed since the last send. If a split divided the step, each part gets its own
+        // number and retry state, so that a late response to the whole step is not mistaken for the response to a part.
         let parts = step.divide(|position| cx.map.row_at(position).map(|row| row.shard));
         let (number, relay) = if parts.len() == 1 { (number, relay) } else { (None, None) };
         for (shard, step) in parts {
@@ -160,7 +164,8 @@ impl StepSender {
         assert!(replaced.is_none(), "no two steps under way have one number");
     }
 
-    /// Chooses the node that a step goes to, and how long to wait for it.
+    /// Chooses the node to send a step to, and sets the timeout for its response. Returns `None` if `shard` is not in
+    /// the shard map.
     fn choose_receiver(
         &self,
         pending: &mut PendingStep,
@@ -177,13 +182,13 @@ impl StepSender {
             Relay::new(cx.node, pending.deadline, OperationKind::SessionWrite, false).with_leader_hint(leader)
         });
         let (node, micros) = relay.next(row, cx.steady);
-        // A replica of this node always answers.
+        // A local replica always replies, so it needs no timeout.
         pending.due = if node == cx.node { Time(u64::MAX) } else { cx.steady.plus_micros(micros) };
         pending.sent_to = Some((node, shard));
         pending.sent_to
     }
 
-    /// Takes the result of a step. Returns the step if it has ended, and `None` if it goes on.
+    /// Handles the response to a step. Returns the step if it completed or was abandoned, and otherwise `None`.
     pub(super) fn handle_response(
         &mut self,
         from: NodeId,
@@ -192,7 +197,8 @@ impl StepSender {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_>,
     ) -> Option<EndedStep> {
-        // An unknown number belongs to a step that this node has passed on for a peer, or to one that has ended.
+        // An unknown number belongs either to a step that this node relayed for a peer, or to one that already
+        // completed.
         let Some(mut pending) = self.pending.remove(&number) else {
             self.relayed_steps.relay_response(number, result, cx.outputs);
             return None;
@@ -200,7 +206,7 @@ impl StepSender {
 
         let awaited = pending.sent_to.filter(|(node, _)| *node == from).map(|(_, shard)| shard);
         match (result, awaited) {
-            // An answer comes from the shard's log, so it holds whichever sending it belongs to.
+            // A successful response comes from the shard's Raft log, so it is valid no matter which send it belongs to.
             (Ok(answer), _) => {
                 if let Some(shard) = awaited.filter(|shard| shards.replicas.get(*shard).is_none()) {
                     self.leaders.insert(shard, from);
@@ -208,7 +214,8 @@ impl StepSender {
                 return Some(pending.end(Ok(answer)));
             }
             (Err(failure), Some(shard)) => {
-                // If the peer names a leader that this node can't reach, the peer is asked once to pass the step on.
+                // If the peer redirects to a leader that this node can't reach, ask the peer to relay the step, but
+                // only once.
                 if pending.is_relayed
                     || !RelayedSteps::should_relay(from, failure.leader, shards.peers, NodeView::of(cx))
                 {
@@ -219,7 +226,7 @@ impl StepSender {
                 cx.send(from, PeerMessage::Step { shard, number, step: Box::new(pending.step.clone()) });
                 pending.is_relayed = true;
             }
-            // The failure of an earlier sending says nothing about the present one.
+            // Ignore the failure of an earlier send, which says nothing about the current one.
             (Err(_), None) => {}
         }
 
@@ -227,7 +234,8 @@ impl StepSender {
         None
     }
 
-    /// Learns what a failure says about the shard's leader and the map, and whether to send the step again.
+    /// Updates the leader hint after a step failed, and requests a newer shard map if needed. Returns whether and when
+    /// to retry the step.
     fn handle_failure(
         &mut self,
         pending: &mut PendingStep,
@@ -237,22 +245,22 @@ impl StepSender {
         shards: &mut LocalShards<'_>,
         cx: &Context<'_>,
     ) -> Retry {
-        // A replica here knows its shard's leader. For other shards the sender keeps a guess, and this failure ends it.
-        // Behind a silent node the next one in the row becomes the guess.
+        // A local replica knows its shard's leader. For other shards the sender caches a guess, which this failure
+        // invalidates. If the node was unresponsive, the shard's next replica becomes the new guess.
         let is_elsewhere = shards.replicas.get(shard).is_none();
         let is_silent = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
         let next = if is_silent { next_node_after(from, shard, cx.map) } else { None };
         self.leaders.remove(&shard);
         self.leaders.extend(next.map(|next| (shard, next)));
 
-        // The map may be outdated: the shard may have been split, or have moved to other nodes.
+        // The shard map may be stale: the shard may have been split, or moved to other nodes.
         if failure.kind == ErrorKind::StaleEpoch || is_elsewhere {
             point!(StepMetASplit if failure.kind == ErrorKind::StaleEpoch);
             shards.map_sync.fetch_soon();
         }
 
         let leader = failure.leader.filter(|leader| cx.map.node(*leader).is_some());
-        // A step that frees locks is sent again under overload: locks that stay would add to the load.
+        // Retry a step that releases locks even under overload, because leftover locks would add to the load.
         let is_patient = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
         let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
@@ -286,7 +294,8 @@ impl StepSender {
         None
     }
 
-    /// The numbers of the steps whose wait or pause is over. No step waits for a peer that is lost.
+    /// Returns the numbers of the steps whose response timeout or retry backoff has elapsed. A step that was sent to a
+    /// lost peer is due immediately.
     pub(super) fn due(&self, steady: Time, health: &PeerHealth) -> Vec<u64> {
         let is_due = |pending: &PendingStep| {
             pending.due <= steady || pending.sent_to.is_some_and(|(node, _)| health.is_lost(node))
@@ -294,7 +303,8 @@ impl StepSender {
         self.pending.iter().filter(|(_, pending)| is_due(pending)).map(|(number, _)| *number).collect()
     }
 
-    /// Ends the wait or pause of a step that is [due](Self::due). Returns the step if it is given up.
+    /// Handles the expired timeout or backoff of a step that is [due](Self::due). Returns the step if it is abandoned
+    /// rather than retried.
     pub(super) fn time_out(
         &mut self,
         number: u64,
@@ -303,7 +313,8 @@ impl StepSender {
     ) -> Option<EndedStep> {
         if let Some((node, _)) = self.pending.get(&number)?.sent_to {
             debug_assert_ne!(node, cx.node, "a step for a replica here waits for its reply, however long");
-            // A timeout would double the next wait. A lost peer has shown nothing about how long a step takes.
+            // Reporting a timeout would double the next one, but losing a peer says nothing about how long a step
+            // takes.
             let kind = if cx.health.is_lost(node) { ErrorKind::NoQuorum } else { ErrorKind::Timeout };
             return self.handle_response(node, number, Err(StepFailure { kind, leader: None }), shards, cx);
         }
@@ -319,14 +330,14 @@ impl StepSender {
         self.pending.len()
     }
 
-    /// Whether a step is under way for the transaction with this number.
+    /// Checks whether the transaction with the given number has a step in flight.
     pub(super) fn has_step_in_flight_for(&self, transaction: u64) -> bool {
         self.pending
             .values()
             .any(|pending| matches!(pending.purpose, StepPurpose::Transaction(of) if of == transaction))
     }
 
-    /// The locks that steps under way resolve, finish or forget.
+    /// Returns the locks covered by the `Resolve`, `Finish` and `Forget` steps that are in flight.
     pub(super) fn locks_being_freed(&self) -> BTreeSet<LockId> {
         let mut freed = BTreeSet::new();
         for pending in self.pending.values() {
@@ -341,8 +352,9 @@ impl StepSender {
     }
 }
 
-/// The node behind a silent one in a shard's row. The next sending goes there, and so does the next step. A `Prepare`
-/// has time for only two silent nodes, and would not get past them if it began anew.
+/// Returns the node that follows the unresponsive node `silent` in the shard's replica list, wrapping around. Both the
+/// retry and the next step are sent there. A `Prepare` only has time to try two unresponsive nodes, and would never get
+/// past them if it always started from the beginning of the list.
 fn next_node_after(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
     let at = replicas.iter().position(|place| place.node == silent)?;

@@ -1,11 +1,11 @@
-//! The transactions that this node coordinates, each from its admission to its answer.
+//! Tracks the transactions that this node coordinates, from admission until the reply.
 //!
-//! The node answers as soon as the primary shard has decided, and frees the locks afterwards. A caller with a session
-//! hears of an abort, and goes on under its next sequence. For a caller without one the node uses a session of its own,
-//! and begins another attempt after a random pause.
+//! The node replies as soon as the primary shard has decided, and releases the locks afterwards. If the client has a
+//! session, an abort is reported to it, and it retries with its next sequence number. Otherwise the node uses its own
+//! session, and retries after a randomized backoff.
 //!
-//! Invariant: the caller hears only the decision of the primary shard. A coordinator may give up, but never declares an
-//! abort itself, because another one may have the same transaction.
+//! Invariant: the only decision reported to a client is the primary shard's. A coordinator may give up, but it never
+//! declares an abort on its own, because another coordinator may be running the same transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,38 +36,41 @@ use crate::{
     },
 };
 
-/// Most transactions that a node coordinates. Further ones are refused as overloaded.
+/// Maximum number of transactions that a node coordinates concurrently. Additional ones are rejected as overloaded.
 const TRANSACTIONS_MAX: usize = 4_096;
-/// Most bytes of them, on a node with much memory.
+/// Upper bound on the memory budget for the transactions that a node coordinates, in bytes. Nodes with little memory
+/// use a smaller budget.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes that each key of a transaction counts for beside its own: steps and locks have copies of it.
+/// The memory overhead charged for each key in a transaction, in bytes. It accounts for the copies of the key in steps
+/// and locks.
 const KEY_OVERHEAD_BYTES: usize = 512;
-/// The pause after an abort is up to so many ticks.
+/// Maximum backoff before an aborted transaction is retried, in ticks.
 const BACKOFF_TICKS_MAX: u64 = 4;
-/// So many pausing transactions of one primary shard, each aborted more than once, back off together.
+/// If a primary shard has at least this many transactions in backoff that were each aborted more than once, they all
+/// back off together.
 const SHARD_BACKOFF_THRESHOLD: usize = 3;
-/// They then retry at one in so many ticks.
+/// Transactions that back off together retry on one in this many ticks, chosen at random.
 const SHARD_BACKOFF_TICKS: u64 = 3;
-/// The replica has so many microseconds to open a session of the node's own.
+/// The timeout for opening the node's own session in a shard, in microseconds.
 const OPEN_SESSION_TIMEOUT_MICROS: u64 = 5_000_000;
 
-/// The transactions that this node coordinates, by numbers of its own.
+/// The cross-shard transactions that this node is coordinating, keyed by a node-local number.
 #[derive(Default)]
 pub(super) struct Transactions {
     open: BTreeMap<u64, OpenTransaction>,
-    /// Bytes of all of them, with the values that they have read.
+    /// The memory charged to all open transactions in bytes, including the values that they have read.
     bytes: usize,
     sessions: OwnSessions,
     readers: ReaderQueues,
-    /// The primary shards in which a retry has ended without an abort since the last tick.
+    /// The primary shards in which a retried transaction completed without another backoff since the last tick.
     progressing: BTreeSet<ShardId>,
 }
 
 struct OpenTransaction {
-    /// `None` once the caller has its answer.
+    /// The client request to reply to, or `None` if the reply was already sent.
     request: Option<RequestId>,
     deadline: Time,
-    /// The primary shard.
+    /// The transaction's primary shard.
     shard: ShardId,
     transaction: Transaction,
     aborts: u64,
@@ -75,11 +78,11 @@ struct OpenTransaction {
 }
 
 enum Phase {
-    /// It waits for a session of the node's own.
+    /// The transaction is waiting for the node to open its own session in the primary shard.
     Opening,
-    /// It begins an attempt after so many ticks.
+    /// The transaction starts its next attempt after the given number of ticks.
     BackingOff(u64),
-    /// It only reads, and waits for its [turn](super::readers).
+    /// The transaction is read-only, and is waiting for its [turn](super::readers) to lock its keys.
     Yielding,
     Attempting(Box<CommitAttempt>),
 }
@@ -92,7 +95,8 @@ impl OpenTransaction {
 }
 
 impl Transactions {
-    /// Takes a client's transaction if there is room, and returns its number.
+    /// Registers a client's transaction and returns its number. Fails as overloaded if the transaction limit or the
+    /// memory budget would be exceeded.
     pub(super) fn admit(
         &mut self,
         request: &Request,
@@ -112,15 +116,15 @@ impl Transactions {
         Ok(number)
     }
 
-    /// Bytes that the node may still take. Without room it refuses transactions, and aborts those that read. The bound
-    /// shrinks with the node's memory.
+    /// Returns the remaining memory budget for transactions, in bytes. Once it is exhausted, the node rejects new
+    /// transactions and aborts those that read values. The budget is smaller on nodes with less memory.
     fn remaining_budget_bytes(&self, settings: &Settings) -> usize {
         let bytes_max = (settings.tables_bytes_max / 4).clamp(4 * TRANSACTION_BYTES_MAX, BYTES_MAX);
         debug_assert!(self.bytes <= bytes_max, "the transactions stay within their bound");
         bytes_max.saturating_sub(self.bytes)
     }
 
-    /// Sends the first step of a new attempt, unless the transaction has to end or to wait.
+    /// Starts a new commit attempt and sends its first step, unless the transaction fails a check or has to wait.
     pub(super) fn begin_attempt(
         &mut self,
         number: u64,
@@ -135,7 +139,8 @@ impl Transactions {
         let transaction = open.transaction.clone();
         let is_late = open.deadline <= cx.now;
 
-        // Checked before each attempt: the node may have lost the leadership, or the key, during a pause.
+        // Check before every attempt, because the node may have lost leadership, or the shard may have lost the key,
+        // during the backoff.
         let checked = shards.replicas.work_on(shard, cx, |replica, cx| replica.check_transaction(&transaction, cx));
         let gone = || Err(Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} has left this node")));
         let checked = if is_late { Err(timed_out(Outcome::NotApplied)) } else { checked.unwrap_or_else(gone) };
@@ -146,7 +151,8 @@ impl Transactions {
         let primary = shards.replicas.state(shard);
         let turns = ReaderQueues::turns_of(&transaction, primary);
 
-        // The turn comes before the sequence, so that a reader that waits takes no place in the session's window.
+        // Wait for the turn before allocating a sequence number, so that a waiting reader doesn't occupy a slot in the
+        // session's window.
         if !self.readers.admit(number, &turns) {
             return self.set_phase(number, Phase::Yielding);
         }
@@ -175,7 +181,8 @@ impl Transactions {
         sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
 
-    /// Begins the read-only transactions whose turn has come. Their `Prepare`s follow the `Finish` of the one before.
+    /// Starts the read-only transactions whose keys have become free. Their `Prepare` steps are sent after the previous
+    /// reader's `Finish`.
     pub(super) fn begin_readers(
         &mut self,
         sender: &mut StepSender,
@@ -187,7 +194,8 @@ impl Transactions {
         }
     }
 
-    /// Goes on with the transactions that have waited for the node's session in a shard.
+    /// Resumes the transactions that were waiting for the node's session in `shard`, or fails them if it could not be
+    /// opened.
     pub(super) fn session_opened(
         &mut self,
         shard: ShardId,
@@ -206,7 +214,8 @@ impl Transactions {
         }
     }
 
-    /// The first phase: one of a transaction's `Prepare`s has ended. After the last one, returns the step to send.
+    /// Handles the result of one of a transaction's `Prepare` steps. After the last result, returns the second-phase
+    /// step to send.
     pub(super) fn handle_prepare_result(
         &mut self,
         number: u64,
@@ -218,15 +227,15 @@ impl Transactions {
         let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
         if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
-            // Writers have this key for a while. Other readers of it wait at this node, and don't lock their other keys
-            // in vain.
+            // The key is temporarily reserved for writers. Make its other readers wait on this node, so that they don't
+            // needlessly lock their other keys.
             self.readers.close(key, *micros, cx.steady);
         }
         self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
         attempt.second_phase(transaction)
     }
 
-    /// The second phase: a transaction's `Decide` or `Resolve` has ended.
+    /// Handles the result of a transaction's second phase, which is a `Decide` or `Resolve` step.
     pub(super) fn handle_decision(
         &mut self,
         number: u64,
@@ -244,21 +253,22 @@ impl Transactions {
         let has_own_session = transaction.session.is_none();
         let (decision, listed) = match result {
             Ok(StepAnswer::Decided(decision, listed)) => (decision, listed),
-            // A `Decide` without an answer may be in the log, so the locks must stay. A `Resolve` settles the matter:
-            // it reads the commit, or keeps a late `Decide` from committing.
+            // A `Decide` that got no response may still be in the Raft log, so the locks must be kept. A `Resolve`
+            // determines the outcome: it either reads the commit, or prevents a late `Decide` from committing.
             failed if matches!(step, Step::Decide(_)) => {
                 assert_eq!(outcome, Outcome::Unknown, "a transaction may commit once its Decide is sent");
                 attempt.fail(failed.err().unwrap_or(ErrorKind::Internal));
                 return sender.send(attempt.resolve(), StepPurpose::Transaction(number), shards, cx);
             }
-            // Without a decision the locks stay, for lock recovery.
+            // There is no decision, so leave the locks for lock recovery.
             _ => {
                 let error = Error::unknown(ErrorKind::NoQuorum, "the transaction's primary shard has not answered");
                 return self.end(number, Err(error.with_outcome(outcome)), cx.outputs);
             }
         };
 
-        // The `Finish` leaves before the answer, so a caller that reads its own write meets the lock only briefly.
+        // Send the `Finish` before the reply, so that a client that reads its own write is only briefly blocked by the
+        // lock.
         sender.finish(attempt.primary(), attempt.locks(), &listed, shards, cx);
 
         let transacted = |transacted| Ok(Answer::Transacted(Box::new(transacted)));
@@ -272,8 +282,8 @@ impl Transactions {
             (Decision::NotDone(AbortReason::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
             (Decision::NotDone(AbortReason::TooLarge), _) => Err(Transaction::too_large()),
             (Decision::NotDone(AbortReason::Aborted), Some(cause)) => Err(cause),
-            // A retry needs a new sequence. The node can take one from its own session, but a caller with a session
-            // must hear of the abort and take its own.
+            // A retry needs a new sequence number. The node can allocate one from its own session, but a client with a
+            // session must be notified of the abort and allocate its own.
             (Decision::NotDone(AbortReason::Aborted), None) if has_own_session => return self.back_off(number, cx),
             (Decision::NotDone(AbortReason::Aborted), None) => transacted(Transacted::Aborted),
             (Decision::Forgotten, _) => {
@@ -282,15 +292,15 @@ impl Transactions {
             }
         };
 
-        // A retry that gets through shows that its shard is not stuck, so that shard does not back off at the next
+        // A successful retry shows that its shard is making progress, so exempt that shard from backing off on the next
         // tick.
         let retry = self.open.get(&number).filter(|open| open.aborts > 0 && result.is_ok());
         self.progressing.extend(retry.map(|open| open.shard));
         self.end(number, result, cx.outputs);
     }
 
-    /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times,
-    /// or they would meet again for ever.
+    /// Schedules a retry of an aborted transaction. The backoff is randomized, because conflicting transactions that
+    /// wait equally long would keep conflicting forever.
     fn back_off(&mut self, number: u64, cx: &mut Context<'_>) {
         let random = random(cx);
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
@@ -302,11 +312,12 @@ impl Transactions {
         self.set_phase(number, Phase::BackingOff(ticks));
     }
 
-    /// The primary shards whose repeated retries all skip this tick.
+    /// Returns the primary shards whose repeatedly aborted transactions should all skip this tick.
     ///
-    /// Of retries with one primary shard, the first gets its locks. Those with different ones can all abort, and a pause
-    /// has only a few lengths: with many callers, each tick would have both kinds. So they back off by shard, which
-    /// needs no agreement between coordinators. A shard whose retries get through keeps going.
+    /// Among retries that share a primary shard, the first one acquires its locks. Retries with different primary
+    /// shards can all abort each other. There are only a few possible backoff lengths, so with many clients every tick
+    /// would start retries from different shards. Transactions therefore also back off per shard, which needs no
+    /// agreement between coordinators. A shard whose retries are succeeding does not back off.
     fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
         let mut pausing = BTreeMap::new();
@@ -317,7 +328,8 @@ impl Transactions {
         pausing.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
-    /// Changes a transaction's phase. An attempt that ends by this gives back its bytes, its turns and its sequence.
+    /// Sets a transaction's phase. If this ends a commit attempt, its memory, reader turns and sequence number are
+    /// released.
     fn set_phase(&mut self, number: u64, phase: Phase) {
         let Some(open) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(ended) = std::mem::replace(&mut open.phase, phase) else { return };
@@ -328,9 +340,10 @@ impl Transactions {
         self.readers.release(ended.into_turns());
     }
 
-    /// Forgets a transaction, and answers its caller unless that has an answer already.
+    /// Removes a transaction, and sends `result` to the client unless a reply was already sent.
     fn end(&mut self, number: u64, result: Result<Answer, Error>, outputs: &mut Vec<Output>) {
-        // Leaving the attempt gives back its bytes, its turns and its sequence. The new phase does not matter.
+        // Changing the phase releases the attempt's memory, reader turns and sequence number. The new phase is
+        // irrelevant.
         self.set_phase(number, Phase::Opening);
         let Some(open) = self.open.remove(&number) else { return };
         self.bytes -= memory_cost(&open.transaction);
@@ -338,7 +351,7 @@ impl Transactions {
         outputs.extend(open.request.map(|request| Output::Reply { request, result }));
     }
 
-    /// Answers callers whose deadline has passed, and ends pauses.
+    /// Times out the requests whose deadline has passed, and retries the transactions whose backoff has elapsed.
     pub(super) fn tick(&mut self, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         debug_assert_eq!(self.open.values().map(OpenTransaction::bytes).sum::<usize>(), self.bytes, "bytes add up");
 
@@ -347,7 +360,7 @@ impl Transactions {
         for (number, open) in &mut self.open {
             let is_late = open.deadline <= cx.now;
             match &mut open.phase {
-                // The attempt goes on without its caller, so that its locks are freed.
+                // The client gets a timeout, but the attempt keeps running so that its locks are released.
                 Phase::Attempting(attempt) if is_late => {
                     debug_assert!(
                         sender.has_step_in_flight_for(*number),
@@ -361,7 +374,7 @@ impl Transactions {
                 Phase::BackingOff(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
                 Phase::BackingOff(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
                 Phase::BackingOff(_) => beginning.push(*number),
-                // `begin_attempt` ends a transaction that is late, with a timeout.
+                // `begin_attempt` fails a transaction with a timeout if its deadline has passed.
                 Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
                 Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}
             }

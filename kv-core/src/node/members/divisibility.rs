@@ -1,9 +1,10 @@
-//! Keeps the planner from splitting a shard whose data would stay together.
+//! Prevents the planner from splitting a shard whose data would all end up on one side.
 //!
-//! Keys with one hash tag have one position, and no cut parts them. A split of such a shard copies gigabytes, leaves an
-//! empty shard that nothing removes, and the large one is due again. So the leader of an oversized shard first has the
-//! checkpoint thread sum the slices of its arc. The shard is *divisible* if a cut between two of them leaves a quarter of
-//! the size for splits on each side. It may take up to four splits to get to that cut.
+//! Keys with the same hash tag have the same ring position, so no split can separate them. Splitting a shard that is
+//! dominated by one tag would copy gigabytes, leave an empty shard that is never removed, and leave the large shard due
+//! for another split. The leader of an oversized shard therefore first has the checkpoint thread measure the size of
+//! each slice of its arc (its range of the hash ring). The shard is *divisible* if some slice boundary has at least a
+//! quarter of the split threshold on each side. It may take up to four splits to reach that boundary.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +17,27 @@ use crate::{
     turn::io::Output,
 };
 
-/// Each side of a divisible shard holds one part in so many of `split_bytes`. A shard that is not divisible is measured
-/// again when it has grown by the same share.
+/// A shard is divisible if each side of a split point would hold at least `split_bytes` divided by this value. An
+/// indivisible shard is measured again once it has grown by the same fraction of its measured size.
 const SPLIT_BYTES_DIVISOR: u64 = 4;
 
-/// The measurements of the oversized shards that this node leads.
+/// Tracks whether each oversized shard that this node leads can usefully be split, based on measurements of its data
+/// distribution.
 #[derive(Debug, Default)]
 pub(crate) struct Divisibility(BTreeMap<ReplicaId, Measurement>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Measurement {
-    /// The confirmed checkpoint and the size for splits with which the last job began.
+    /// The confirmed checkpoint index and the split threshold at the start of the last measurement job.
     basis: Option<(LogIndex, u64)>,
     is_running: bool,
     slices: Option<SliceSizes>,
 }
 
 impl Divisibility {
-    /// The size of a shard that this node leads, for the planner. It has no arc while the shard must not be split.
+    /// Returns the size to report to the planner for a shard that this node leads, and starts measuring the shard if
+    /// necessary. The result omits the arc if the shard is oversized but not known to be divisible, which prevents a
+    /// split.
     pub(super) fn size_to_report(
         &mut self,
         leader: &Replica,
@@ -47,14 +51,15 @@ impl Divisibility {
 
         let measurement = self.0.entry(leader.id()).or_default();
 
-        // Sums that were taken before a split say nothing about the present arc.
+        // Discard measurements taken before a split, because they don't describe the current arc.
         measurement.slices.take_if(|slices| Some(slices.arc) != size.arc);
         let enough_bytes = split_bytes / SPLIT_BYTES_DIVISOR;
         if measurement.slices.is_some_and(|slices| slices.can_be_split(enough_bytes)) {
             return size;
         }
 
-        // The confirmed checkpoint may be far smaller than the newest one. To read it again would show nothing new.
+        // The confirmed checkpoint may be much smaller than the newest one. Measuring the same checkpoint again would
+        // give the same result.
         let basis = leader.confirmed_index().map(|confirmed| (confirmed, split_bytes));
         let is_new = basis.is_some() && basis != measurement.basis;
         if is_new && !measurement.is_running && measurement.is_outdated(size, split_bytes) {
@@ -64,18 +69,20 @@ impl Divisibility {
             outputs.push(Output::Checkpoint(Box::new(job)));
         }
 
-        // The planner splits no shard whose size comes without an arc.
+        // The planner never splits a shard whose size is reported without an arc.
         ShardSize { arc: None, ..size }
     }
 
-    /// Takes the checkpoint thread's sums. Without any, the next report requests them again.
+    /// Records the slice sizes that the checkpoint thread measured for `replica`. If `slices` is `None`, the next size
+    /// report requests the measurement again.
     pub(crate) fn record_sums(&mut self, replica: ReplicaId, slices: Option<SliceSizes>) {
         if let Some(measurement) = self.0.get_mut(&replica) {
             *measurement = Measurement { basis: slices.and(measurement.basis), is_running: false, slices };
         }
     }
 
-    /// Forgets the shards that are gone or not oversized.
+    /// Drops the measurements of shards that were removed or are no longer oversized, unless a measurement job is still
+    /// running.
     pub(super) fn forget_outdated(&mut self, replicas: &Replicas, split_bytes: u64) {
         self.0.retain(|id, measurement| {
             let still_counts = |replica: &Replica| replica.id() == *id && is_oversized(replica.size(), split_bytes);
@@ -83,7 +90,7 @@ impl Divisibility {
         });
     }
 
-    /// The oversized shards that this node leads and that splits would not part.
+    /// Returns the oversized shards led by this node whose data a split would not divide.
     pub(crate) fn indivisible(&self, replicas: &Replicas, split_bytes: u64) -> Vec<ShardId> {
         let is_indivisible = |replica: &&Replica| {
             let measurement = self.0.get(&replica.id()).filter(|it| !it.is_outdated(replica.size(), split_bytes));
@@ -96,7 +103,8 @@ impl Divisibility {
 }
 
 impl Measurement {
-    /// Whether there are no sums, the shard has grown since, or they were taken for another size for splits.
+    /// Checks whether the shard needs to be measured again: there is no result yet, the shard has grown by a quarter,
+    /// or the split threshold has changed.
     fn is_outdated(&self, size: ShardSize, split_bytes: u64) -> bool {
         let Some(slices) = self.slices else { return true };
         let measured_bytes = slices.total_bytes();

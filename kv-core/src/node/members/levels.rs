@@ -1,8 +1,8 @@
-//! Raises the [`Level`] of the cluster once all builds have it, then that of each shard.
+//! Raises the cluster's feature [`Level`] once all nodes' builds support it, and then raises each shard's level.
 //!
-//! Invariant: this node sends nothing that needs a level to a peer whose build does not have it. Before it proposes the
-//! first entry that needs the level, or leads a group whose log has one, it has the shell close the connections with
-//! such peers and refuse new ones ([`Output::RequireLevel`]).
+//! Invariant: this node never sends data that requires a level to a peer whose build doesn't support that level. Before
+//! the node proposes the first entry that requires the level, or leads a Raft group whose log contains one, it
+//! instructs the shell to close the connections to such peers and to reject new ones ([`Output::RequireLevel`]).
 
 use super::{meta, peers::Peers};
 use crate::{
@@ -18,23 +18,23 @@ use crate::{
     turn::{Context, batcher::Batcher, io::Output},
 };
 
-/// The levels that this node has to keep to.
+/// Tracks the feature level that this node requires of its peers, and any pending increase of the cluster's level.
 #[derive(Debug)]
 pub(crate) struct Levels {
-    /// The log was empty at this start, so no older build has run here.
+    /// Whether the WAL was empty at startup, which means that no older build has run on this node.
     is_first_start: bool,
-    /// The level of the log when it was opened.
+    /// The WAL's feature level at the time it was opened.
     log_level: Level,
-    /// This node leads the meta shard and has proposed to raise the cluster to this level.
+    /// The cluster level that this node proposed as the meta shard's leader, while the increase is pending.
     raising: Option<Level>,
-    /// The level that the shell was told to require.
+    /// The minimum peer level that the shell was last instructed to enforce.
     required: Level,
-    /// This node was told to keep the level, whatever the meta shard has stored.
+    /// Whether this node has a local upgrade hold, which applies regardless of the hold stored in the meta shard.
     is_held: bool,
 }
 
 impl Levels {
-    /// Begins with the log as the start has found it.
+    /// Creates the level state from the WAL that was recovered at startup.
     pub(crate) fn new(log: &Recovered) -> Self {
         Self {
             is_first_start: log.shards.is_empty(),
@@ -49,15 +49,16 @@ impl Levels {
         self.is_held = is_held;
     }
 
-    /// Whether an operator keeps the cluster at its level, as far as this node knows.
+    /// Checks whether this node knows of an upgrade hold, by which an operator keeps the cluster's level from rising.
     pub(crate) fn is_held(&self, replicas: &Replicas) -> bool {
         self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level)
     }
 
-    /// Tells the shell if connections need a higher level than before, or no longer do.
+    /// Recomputes the minimum feature level for peer connections, and notifies the shell if it changed.
     #[inline]
     pub(crate) fn require(&mut self, map: &CheckedMap, batcher: &Batcher, outputs: &mut Vec<Output>) {
-        // The map may lag behind the log. An entry of a higher level counts as soon as it is written, or about to be.
+        // The shard map may lag behind the WAL. An entry with a higher level counts as soon as it is written or queued
+        // for writing.
         let known = map.map().members.level.max(self.log_level).max(batcher.level());
         let required = known.max(self.raising.unwrap_or_default());
         if required != self.required {
@@ -66,32 +67,34 @@ impl Levels {
         }
     }
 
-    /// The leader of the meta shard raises the cluster's level, once all members run a build of a higher one.
+    /// Proposes to raise the cluster's feature level, if this node leads the meta shard, all members run builds that
+    /// support a higher level, and there is no upgrade hold.
     pub(crate) fn raise_cluster(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let view = NodeView::of(cx);
         let present = view.level();
         let is_due = !self.is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
 
-        // A raise that was begun is proposed again until the map shows it, without a new look at the peers.
+        // Keep proposing a pending increase until the shard map reflects it, without checking the peers again.
         let begun = self.raising.take().filter(|level| is_due && *level > present);
         let agreed = || peers.agreed_level(view).filter(|level| *level > present);
         let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };
         debug_assert!(level <= view.settings.level, "a node proposes no level that its own build lacks");
         point!(LevelRaised if begun.is_none());
 
-        // Peers with older builds are shut out first, since they could not read the entry of the raise.
+        // Disconnect peers with older builds first, because they could not decode the entry that raises the level.
         self.raising = Some(level);
         self.require(cx.map, &cx.outbox.batcher, cx.outputs);
         debug_assert!(self.required >= level, "older peers are shut out before the raise is proposed");
 
         let mut map = view.map.map().clone();
-        // The operator of a cluster that an older build may have founded does not expect it to change by itself.
+        // If an older build may have bootstrapped the cluster, its operator does not expect automatic changes, so they
+        // must be accepted first.
         map.members.awaits_acceptance = peers.has_seen_older_build() || !self.is_first_start;
         meta::propose(ClusterCommand::RaiseLevel { level, map }, replicas);
     }
 }
 
-/// The leader of each shard raises the level of its state to that of the cluster.
+/// Proposes to raise each data shard that this node leads to the cluster's feature `level`, if the shard is behind.
 pub(crate) fn raise_shards(level: Level, replicas: &mut Replicas) {
     if level == Level::FIRST {
         return;
