@@ -2,8 +2,9 @@
 //! *section*.
 //!
 //! A section is the unit of a single read: either part of an uncompressed block, or one or more whole compressed
-//! blocks. Its bound is the shortest prefix of its first key that sorts after all preceding keys, so long keys take
-//! little memory. A single-record section keeps its full key. The index is built while the file is read and verified.
+//! blocks. Its bound is the shortest prefix of its first key that sorts after all preceding keys, which saves memory
+//! when keys are long. A single-record section keeps its full key. The index is built while the file is read and
+//! verified.
 //!
 //! Invariant: an index stays within the memory budget of its [`IndexPlan`], by using a smaller filter and larger
 //! sections if necessary. The exception is that it always has one section per roughly 64 KiB of records.
