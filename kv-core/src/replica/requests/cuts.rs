@@ -39,8 +39,8 @@ impl Requests {
         self.proposals.acknowledge_up_to(index);
     }
 
-    /// Returns whether so many commands are queued that holding them back any longer could make the shard reject
-    /// writes.
+    /// Returns whether the proposal queue is large enough that holding back its commands any longer could make the
+    /// shard reject writes.
     pub(crate) fn has_long_queue(&self, settings: &Settings) -> bool {
         self.proposals.has_many_queued_bytes(settings)
             || (self.proposals.has_queued() && self.len() >= settings.waiting_requests_max / 2)

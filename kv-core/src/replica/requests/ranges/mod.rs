@@ -69,7 +69,7 @@ pub(super) struct RangeReads {
     pub(super) watches: Watches,
 }
 
-/// A scan or watch request that needs no further leadership confirmation before it is attempted.
+/// A scan or watch request that is ready to be attempted without waiting for a leadership confirmation.
 #[derive(Debug)]
 struct RangeRead {
     read: Read,
