@@ -1,8 +1,9 @@
-//! A server: one node with its threads and ports, from start to end.
+//! Runs one node, with its threads and listening ports, from startup to exit.
 //!
-//! Errors of the configuration and the data directory are found before the node writes or serves. A running node ends in one of
-//! three ways. A shutdown transfers its leaderships and completes accepted requests. A kill ends its threads where they
-//! are, without a flush. A failure does the same and states the reason.
+//! Errors in the configuration or the data directory are detected before the node writes anything or serves requests. A
+//! running node stops in one of three ways. A graceful shutdown transfers its leaderships and completes the requests it
+//! accepted. A kill stops its threads immediately, without flushing. A failure stops it like a kill, and reports the
+//! reason.
 
 use std::{
     collections::BTreeMap,
@@ -55,15 +56,15 @@ use crate::{
 /// The addresses that a server listens on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// For peers.
+    /// The address on which the server accepts connections from other nodes.
     pub peer: SocketAddr,
-    /// For clients.
+    /// The address on which the server accepts client connections.
     pub client: SocketAddr,
-    /// For health checks and metrics.
+    /// The HTTP address for health checks and metrics, if one is configured.
     pub http: Option<SocketAddr>,
 }
 
-/// A running node. Dropping it kills it.
+/// A handle to a running node. Dropping the handle kills the node.
 pub struct Server {
     shared: Arc<Shared>,
     addresses: Addresses,
@@ -81,32 +82,33 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// Binds the ports and starts the node. It serves requests once the cluster is founded and its shards have leaders.
+    /// Binds the ports and starts the node. The node serves requests once the cluster is bootstrapped and its shards
+    /// have leaders.
     ///
     /// # Errors
-    /// If the configuration, an address or the data directory is refused.
+    /// Fails if the configuration is invalid, an address can't be bound, or the data directory can't be used.
     pub fn start(config: Config) -> Result<Self, Failure> {
         config.check()?;
         let listeners = Listeners::bind(&config)?;
         Self::start_with(config, listeners)
     }
 
-    /// Starts the node on ports that are already bound.
+    /// Starts the node on listeners that are already bound.
     ///
     /// # Errors
-    /// If the configuration or the data directory is refused.
+    /// Fails if the configuration is invalid or the data directory can't be used.
     pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
         Self::start_in(HostSlot::first_of(1), config, listeners)
     }
 
-    /// The same for a member of a host.
+    /// Starts the node on listeners that are already bound, in the given slot of a process that may run several nodes.
     pub(super) fn start_in(host: HostSlot<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
         config.check()?;
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
 
-        // The directory is locked before anything reads it, and stays locked until the last thread has ended.
+        // The directory is locked before anything reads it, and stays locked until the last thread exits.
         let mut directory = open_directory(&mut config)?;
         honor_lease_promises(directory.root(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
@@ -136,14 +138,15 @@ impl Server {
             tls.serve_clients_at(host_of(&description.client_address));
         }
 
-        // This comes after `open_log`: the identity may be written here, and a directory with an identity but no log
-        // counts as damaged.
+        // This must come after `open_log`: it may write the identity file, and a directory with an identity but no WAL
+        // is considered corrupt.
         let entry = ClusterEntry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
         let (batches, batches_in) = mpsc::channel();
         let (jobs, jobs_in) = checkpoint_jobs::channel();
         let open = node_opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
-        // Errors in the data of a node that has begun before are found here, before anything runs.
+        // If the node already belongs to a cluster, open it now, so that errors in its data surface before anything
+        // runs.
         let (open_now, open): (OpenAtStart, _) = match entry.membership()? {
             Some(membership) => {
                 membership.check_host(&shared, &data)?;
@@ -189,17 +192,17 @@ impl Server {
         let stop = Arc::clone(&shared.stop);
         let (ended, has_ended) = watch::channel(false);
         let thread = loop_thread.run(parts, LoopEnvironment { config, listeners }, move || {
-            // The event loop has dropped its senders, which ends the other threads.
+            // The event loop has dropped its channel senders, which makes the other threads exit.
             guard.stop_waiting();
             for worker in workers {
-                // Panics of these threads were caught and reported.
+                // Any panic in these threads was already caught and reported.
                 let _told = worker.join();
             }
             store.close();
             drop(audit);
             guard.report_end();
             history.end(stop.ending());
-            // From here on nobody writes to the directory.
+            // Nothing writes to the directory after this point.
             guard.close();
             drop(directory_lock);
             ended.send_replace(true);
@@ -208,7 +211,8 @@ impl Server {
         Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Counter of log lines that the program has lost. All nodes of the process publish it in their metrics.
+    /// Returns the process-wide counter of log lines that the application's logger dropped. Every node in the process
+    /// exports it as a metric.
     #[must_use]
     pub fn log_lines_lost() -> &'static AtomicU64 {
         &LOG_LINES_LOST
@@ -218,31 +222,31 @@ impl Server {
         &self.shared
     }
 
-    /// The node's id; `None` until the cluster has admitted a node that joins.
+    /// Returns the node's id, or `None` if the node is joining a cluster and has not been admitted yet.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         Some(self.shared.identity.node()).filter(|node| *node != NodeId(0))
     }
 
-    /// Whether authentication is on, as far as this node knows.
+    /// Returns whether authentication is enabled, as far as this node knows.
     #[must_use]
     pub fn has_users(&self) -> bool {
         self.shared.security.users.is_auth_enabled()
     }
 
-    /// The addresses that it listens on.
+    /// Returns the addresses that the server listens on.
     #[must_use]
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// Why it does not serve requests; `None` if it does.
+    /// Returns the reason the server is not ready, or `None` if it is serving requests.
     #[must_use]
     pub fn unready(&self) -> Option<String> {
         self.shared.lifecycle.unready()
     }
 
-    /// Waits until it serves requests or has ended.
+    /// Waits until the server is ready to serve requests or has stopped.
     pub async fn ready(&self) {
         let mut unready = self.shared.lifecycle.subscribe();
         let mut ended = self.ended.clone();
@@ -252,61 +256,63 @@ impl Server {
         }
     }
 
-    /// Reads the certificate files now, and returns whether they have changed. The node also does so every second. Open
-    /// connections stay.
+    /// Reloads the TLS certificate files immediately, and returns whether they changed. The node also reloads them
+    /// automatically every second. Open connections are not affected.
     ///
     /// # Errors
-    /// If the files can't be used. The node keeps those from before.
+    /// Fails if the files can't be used, in which case the node keeps its previous certificates.
     pub fn reload_certificates(&self) -> Result<bool, Failure> {
         let reloaded = self.shared.security.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
         reloaded.map_err(|reason| Failure::new(Trouble::Configuration, reason))
     }
 
-    /// The cluster's setting `log-level`, now and after each change of a setting; `None` while the cluster has no value. The
-    /// program owns the logger, so it has to follow.
+    /// Returns a stream of the cluster's `log-level` setting, which yields the current value and then yields again
+    /// whenever any setting changes. An item is `None` if the setting is unset. The application owns the logger, so it
+    /// must apply the level itself.
     pub fn log_levels(&self) -> impl Stream<Item = Option<&'static str>> + Send + Unpin + use<> {
         let levels = WatchStream::new(self.shared.settings.subscribe());
         levels.map(|settings| LOG_LEVELS.get(settings.get(Setting::LogLevel)? as usize).copied())
     }
 
-    /// Why it has ended or is about to end.
+    /// Returns the reason the server stopped or is stopping, or `None` if it is running normally.
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         self.shared.stop.ending()
     }
 
-    /// Whether its event loop still takes turns.
+    /// Checks whether the node's event loop still responds.
     pub async fn is_responsive(&self) -> bool {
         self.shared.inbox.report(&self.shared.stop).await.is_ok()
     }
 
-    /// Makes the node unready for good while it goes on serving, so that load balancers drop it before its shutdown.
+    /// Permanently marks the node as not ready while it keeps serving requests, so that load balancers remove it before
+    /// it shuts down.
     pub fn announce_shutdown(&self) {
         self.shared.lifecycle.announce_stop();
     }
 
-    /// Transfers its leaderships, completes accepted requests, and ends. Returns at once; [`Server::ended`] waits for
-    /// the end. From now on the node is not ready.
+    /// Starts a graceful shutdown: the node transfers its leaderships, completes the requests it accepted, and stops.
+    /// From now on it reports that it is not ready. Returns immediately; use [`Server::ended`] to wait for completion.
     pub fn shutdown(&self) {
         self.shared.stop.request(Ending::Shutdown);
-        // The node reports "the node stops", whatever is set here.
+        // Once a stop is requested, the reason becomes "the node stops" regardless of the argument.
         self.shared.lifecycle.set_unready(None);
     }
 
-    /// Ends its threads where they are, without a flush, and waits for them.
+    /// Stops the node's threads immediately, without flushing, and waits for them to exit.
     pub fn kill(&self) {
         self.shared.stop.request(Ending::Kill);
         let thread = lock(&self.thread).take();
         if let Some(thread) = thread {
-            // A panic of the event loop was reported before.
+            // Any panic in the event loop was already reported.
             let _told = thread.join();
         }
     }
 
-    /// Waits until all its threads have ended, and returns the reason.
+    /// Waits until all of the node's threads have exited, and returns the reason the node stopped.
     pub async fn ended(&self) -> Ending {
         let mut ended = self.ended.clone();
-        // An error means that the thread is gone, which is an end as well.
+        // An error means that the thread is gone, so the node has stopped in that case too.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.stop.ending().unwrap_or(Ending::Kill)
     }
@@ -318,11 +324,11 @@ impl Drop for Server {
     }
 }
 
-/// Enforces the stored users and opens the audit log, before any port serves.
+/// Starts enforcing the user table stored on disk and opens the audit log. Runs before any port serves requests.
 fn init_security(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
     if let Some(users) = load_users(&mut directory.files())?.map(Arc::new) {
         security.enforce(Arc::clone(&users))?;
-        // The last process may have ended before the file's name was synced.
+        // Store the table again: the previous process may have exited before the file's directory entry was synced.
         security.users.store(users);
     }
     let Some(log) = &config.audit_log else { return Ok(None) };
@@ -332,7 +338,8 @@ fn init_security(config: &Config, directory: &DataDirectory, security: &Security
     })
 }
 
-/// Creates the node from its log and its checkpoints, once it is known what it belongs to.
+/// Returns a closure that opens the node from its recovered WAL and checkpoints, to be called once its cluster
+/// membership is known.
 fn node_opener(
     recovered: Recovered,
     footers: BTreeMap<ReplicaId, Footer>,
@@ -355,10 +362,10 @@ fn node_opener(
     }))
 }
 
-/// Opens the data directory, and completes the configuration by what it holds.
+/// Opens and validates the data directory, and completes the configuration based on the directory's contents.
 fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     let mut directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
-    // A misspelt address may have made a founder ask to join.
+    // A mistyped address may have caused an initial member to send a join request.
     if config.peer_address.as_ref().is_some_and(|own| config.peers.contains(own)) {
         directory.forget_unanswered_join();
     }
@@ -388,7 +395,8 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     Ok(directory)
 }
 
-/// A node that plays an older build refuses the directory of one that joined, as that build does.
+/// When emulating a build that predates membership changes, rejects the data directory of a node that joined its
+/// cluster, as that build would.
 fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
     if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
         let message = format!("{} is of data format {DATA_FORMAT}", shown_path(directory.path()));
@@ -438,16 +446,16 @@ fn addresses(listeners: &Listeners) -> io::Result<Addresses> {
     })
 }
 
-/// The addresses and properties that the node tells the cluster.
+/// Builds the description that the node advertises to the cluster: its addresses, zone and weight.
 fn describe(config: &Config, addresses: &Addresses, tls: Option<&NodeTls>) -> NodeDescription {
     let is_uncertified = |address: &str| tls.is_some_and(|tls| !names(&tls.keys().own, host_of(address)));
     let peer_address = config.own_address().unwrap_or_default().to_owned();
     let client_address = config.client_address.clone().unwrap_or_else(|| {
         let client = addresses.client;
         match (peer_address.rsplit_once(':'), config.client_listen.rsplit_once(':')) {
-            // An unspecified address can't be connected to. Clients use the host that peers use.
+            // Clients can't connect to a wildcard address, so advertise the host that peers use.
             (Some((host, _)), _) if client.ip().is_unspecified() => format!("{host}:{}", client.port()),
-            // Clients check the certificate against this host, so a name stays a name.
+            // Clients verify the certificate against this host, so keep the configured name instead of its IP address.
             (_, Some((host, _))) if is_uncertified(&client.to_string()) => {
                 format!("{host}:{}", client.port())
             }

@@ -1,4 +1,4 @@
-//! Accepts connections from peers: handshake first, then batches of messages.
+//! Accepts connections from peers, performs the handshake, and then reads batches of messages.
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
@@ -36,36 +36,38 @@ use crate::{
     support::clock,
 };
 
-/// Time for a caller to send its greeting. After that the connection is closed.
+/// Time limit for a connecting peer to send its handshake. The connection is closed when it expires.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's last process stops answering within 3 s. A second one that really runs ends after 10 s of refusals.
+/// How long a peer may be rejected because its previous process still seems to be running, before a warning is logged.
+/// A dead process is detected within 3 s, while a real duplicate process exits after 10 s of rejections.
 const STILL_RUNNING_GRACE_MICROS: u64 = 6_000_000;
 
-/// The gRPC service that peers call.
+/// The gRPC service that other nodes call.
 pub(crate) struct PeerService {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// A caller whose handshake was accepted.
+/// A connecting peer whose handshake was accepted.
 #[derive(Clone, Copy)]
 struct AcceptedPeer {
     node: NodeId,
-    /// Which of its messages are accepted.
+    /// Which kinds of messages are accepted from the peer.
     admission: Admission,
-    /// Whether this node was founded at the time of the handshake.
+    /// Whether the local node was bootstrapped at the time of the handshake.
     was_bootstrapped: bool,
-    /// Whether it held the cluster's level then.
+    /// Whether the local node was holding back the cluster's feature level (`--hold-level`) at the time of the
+    /// handshake.
     held_level: bool,
-    /// The start of its data directory.
+    /// Identifies which start of the peer's data directory the connection belongs to.
     start: Start,
-    /// The incarnation of its data directory.
+    /// The incarnation (random id) of the peer's data directory.
     incarnation: Incarnation,
-    /// The level of its build.
+    /// The feature level that the peer advertised.
     level: Level,
 }
 
-/// The methods of the service `Peer`.
+/// Implements the methods of the `Peer` gRPC service.
 impl PeerService {
     pub(crate) async fn exchange(
         self: Arc<Self>,
@@ -91,7 +93,7 @@ impl PeerService {
             let open = answers.clone();
             tokio::spawn(async move {
                 read(&shared, peer, Inbound::Grpc(Box::new(inbound))).await;
-                // This sender has kept the stream of answers open.
+                // This sender kept the response stream open while messages were being read.
                 drop(open);
             });
         }
@@ -117,8 +119,8 @@ impl PeerService {
             return Err(error_to_status(&self.shared.lifecycle.not_bootstrapped()));
         };
 
-        // A caller that knows its cluster names it. A node of another cluster that has got this address must not admit
-        // the caller.
+        // A caller that knows its cluster sends the cluster id. If this address now belongs to a node of another
+        // cluster, that node must not admit the caller.
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
             return Err(error_to_status(&error));
@@ -129,7 +131,8 @@ impl PeerService {
     }
 }
 
-/// Serves a connection that begins like one for frames, as `exchange` serves a call.
+/// Serves an inbound connection that uses the framed peer protocol. This is the counterpart of the gRPC `exchange`
+/// handler.
 pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     let state = Arc::clone(connection.state());
     let origin = Origin::from(Arc::clone(&state));
@@ -148,7 +151,7 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
         Ok(_) => return shared.metrics.peer_refused(v1::RefusalReason::Protocol.as_str_name()),
         Err(_) => return,
     };
-    // The connection counts as an open call, so that a full port does not close it to make room.
+    // Count the connection as an open call, so that it isn't evicted as idle when the port is at its limit.
     let _call = state.call(0);
     let (content, peer) = handshake_response(&shared, &origin, &hello).await;
     if let (Ok(()), Some(peer)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, peer) {
@@ -157,12 +160,12 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     }
 }
 
-/// A node that plays an older build knows no frames.
+/// Returns whether this node supports the framed peer protocol, which it doesn't when emulating an older build.
 fn supports_frames(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
 
-/// The answer to a greeting, with the caller if it is accepted.
+/// Validates a peer's handshake and returns the response to send, along with the peer if it was accepted.
 async fn handshake_response(
     shared: &Shared,
     origin: &Origin,
@@ -175,7 +178,7 @@ async fn handshake_response(
                 shared.view.addresses.record(peer.node, &hello.address);
             }
 
-            // Only a real connection from another host shows that peers can reach this node's address.
+            // Only a regular connection from another host proves that peers can reach this node's address.
             if !hello.searches && !shared.is_on_host(peer.node) {
                 shared.peering.contacts.record_accepted_caller(peer.node);
             }
@@ -196,12 +199,12 @@ async fn handshake_response(
             (Content::Welcome(welcome), Some(peer))
         }
         Err(mut refusal) => {
-            // A node that has just joined compares this version with that of its admission. If it is lower, the refusal
-            // is no ban.
+            // A newly joined node compares this version with the map version that admitted it. If this one is lower, it
+            // treats the rejection as temporary.
             if shared.identity.level >= Level::MEMBERS {
                 refusal.map_version = shared.view.map_version().0;
             }
-            // A link that was cut on request is not worth a log message.
+            // Rejections without a reason code, such as for a deliberately cut link, are not logged.
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
                 let grace_micros = warning_grace_micros(shared, hello, refusal.reason());
@@ -212,7 +215,8 @@ async fn handshake_response(
     }
 }
 
-/// How long a refusal may last in ordinary work, and so without a warning.
+/// Returns how long rejections for `reason` may persist in normal operation, in microseconds. No warning is logged
+/// during that time.
 fn warning_grace_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
     let is_of_this_incarnation =
         !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
@@ -221,27 +225,28 @@ fn warning_grace_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::Refu
         && shared.view.may_be_offline(NodeId(hello.to));
     match reason {
         v1::RefusalReason::StillRuns => STILL_RUNNING_GRACE_MICROS,
-        // The caller will join instead.
+        // The peer will join as a new member instead.
         v1::RefusalReason::Wiped if hello.listed => OUTAGE_GRACE_MICROS,
-        // The caller has just joined and the map here lacks it, or it has just been removed.
+        // The peer either just joined and isn't in the local map yet, or was just removed.
         v1::RefusalReason::NotAMember if is_of_this_incarnation => OUTAGE_GRACE_MICROS,
-        // This node has the address of one that it replaces.
+        // This node took over the address of the node that it replaces.
         v1::RefusalReason::WrongNode if is_replaced => u64::MAX,
         v1::RefusalReason::WrongNode if hello.node != shared.identity.node().0 => OUTAGE_GRACE_MICROS,
         _ => 0,
     }
 }
 
-/// Decides whether to accept the caller, and which of its messages.
+/// Decides whether to accept a peer's handshake, and which kinds of messages to accept from the peer.
 async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> Result<AcceptedPeer, v1::PeerRefusal> {
     let node = NodeId(hello.node);
     if !shared.peering.links.allows(node, shared.identity.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
 
-    // A node with an empty directory learns here that a cluster exists, so it founds no second one. The greeting
-    // counts even if it is refused below. A call for another node id is meant for an earlier owner of this address,
-    // unless this node has a peer list: it then can't know which id it had.
+    // This is how a node with an empty directory learns that a cluster exists, so that it doesn't bootstrap a second
+    // one. The handshake counts even if it is rejected below. A handshake addressed to another node id is meant for a
+    // previous owner of this address and is ignored, unless this node has a peer list, in which case it can't know its
+    // former id.
     if shared.identity.cluster().is_none()
         && (shared.identity.has_peer_list || hello.to == shared.identity.node().0)
         && let Ok((Some(cluster), _)) = read_ids(hello)
@@ -252,12 +257,13 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         }
     }
 
-    // A node that searches for moved peers does not know who has this address, so it greets whichever node answers.
+    // A node that is searching for moved peers doesn't know who has this address, so its handshake is valid for any
+    // node.
     let to = if hello.searches { shared.identity.node().0 } else { hello.to };
     let hello = &v1::PeerHello { to, ..hello.clone() };
 
     if shared.identity.node() == NodeId(0) {
-        // The others may have heard of this node before the answer to its request has arrived.
+        // Other nodes may learn of this node before it receives the response to its join request.
         return Err(refusal(v1::RefusalReason::Unspecified, STILL_JOINING.to_owned()));
     }
 
@@ -278,13 +284,13 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     };
 
     let admission = check_handshake(standing, hello)?;
-    // The caller's right is checked before its start is stored, so that a caller without it can't write to the disk.
+    // Check the peer's permission before storing its start, so that an unauthorized peer can't cause disk writes.
     access::check(shared, origin, Attempt::Handshake(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
 
-    // An older copy of a member's directory has forgotten its votes. Its start is judged before any of its messages is
-    // read.
+    // A stale copy of a member's directory is missing votes that the member cast. Check the peer's start before reading
+    // any of its messages.
     let met = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
         shared.peering.starts.check_peer(node, &met, &shared.view, &shared.stop).await.map_err(say)?;
@@ -304,7 +310,8 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     })
 }
 
-/// Judges a greeting.
+/// Validates a peer's handshake against the local node's state, and returns which kinds of messages to accept from the
+/// peer.
 pub(crate) fn check_handshake(
     standing: LocalNodeState<'_>,
     hello: &v1::PeerHello,
@@ -348,7 +355,7 @@ fn refusal(reason: v1::RefusalReason, message: String) -> v1::PeerRefusal {
     v1::PeerRefusal { reason: reason.into(), message, map_version: 0 }
 }
 
-/// Whether a stream ended because of what the peer sent, and not because the connection failed.
+/// Returns whether a stream failed because the peer sent invalid data, as opposed to a connection failure.
 fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), Code::InvalidArgument | Code::ResourceExhausted | Code::OutOfRange)
 }
@@ -361,7 +368,7 @@ fn read_ids(hello: &v1::PeerHello) -> Result<(Option<ClusterId>, Incarnation), E
     Ok((cluster, Incarnation(id_from_wire(&hello.incarnation, "an incarnation")?)))
 }
 
-/// The envelopes that a caller sends.
+/// The stream of envelopes from a connected peer, over gRPC or the framed protocol.
 enum Inbound {
     Grpc(Box<Streaming<v1::Envelope>>),
     Frames(Box<InboundConnection<Connection>>),
@@ -376,7 +383,7 @@ impl Inbound {
     }
 }
 
-/// Reads messages until the connection ends or is no longer allowed.
+/// Forwards a peer's messages to the inbox until the connection closes or its handshake is no longer valid.
 async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let refuse = |reason: MessageRefusal, what: &dyn Display| {
         shared.peering.refused_messages.record(peer.node, reason, what, &shared.metrics);
@@ -399,24 +406,24 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
                 break;
             };
 
-            // A running peer raises the number of its start now and then, and announces that in a batch.
+            // A running peer periodically increments its start number and announces the new number in a batch.
             if batch.start > 0 && peer.admission == Admission::Member {
                 record_start_number(shared, peer, batch.start);
             }
 
             let mut messages = Vec::with_capacity(message_count(&batch));
             batch_from_wire(batch, |message| match message {
-                // A caller that is admitted only for the founding must not reach the shards.
+                // A peer that was admitted only for bootstrap must not send messages to shards.
                 Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
                 Ok(message) => messages.push(message),
                 Err(error) => refuse(MessageRefusal::UnknownMessage, &error),
             });
-            // This waits while the inbox is full, and the connection is not read meanwhile.
+            // Backpressure: this waits while the inbox is full, and the connection isn't read in the meantime.
             shared.inbox.push_peer(peer.node, messages).await;
         }
     };
 
-    // The handshake was judged once. The connection ends as soon as any ground of that judgement changes.
+    // The handshake was only validated once, so close the connection as soon as anything it depended on changes.
     let is_member = peer.admission == Admission::Member;
     tokio::select! {
         () = take => {}
@@ -424,21 +431,22 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
         () = shared.peering.starts.until_replaced(peer.node, peer.start), if is_member => {}
         () = shared.view.until_no_member(peer.node, peer.incarnation), if is_member => {}
         () = shared.peering.until_too_old(peer.level) => {}
-        // The peer learns this build's level from the next answer to its greeting.
+        // The peer learns this build's real level from the next handshake response.
         () = shared.peering.hold.until_released(), if peer.held_level => {}
-        // A greeting that was accepted before the founding must be repeated, even if the cluster was founded before
-        // this task started.
+        // A handshake that was accepted before bootstrap must be repeated, even if bootstrap completed before this task
+        // started.
         () = shared.identity.until_bootstrapped(), if !peer.was_bootstrapped => {}
         () = shared.lifecycle.closing_last.cancelled() => {}
     }
 }
 
-/// The caller has raised the number of its start. Its messages don't wait until that is stored.
+/// Records that a connected peer incremented its start number. The number is persisted in the background, so the peer's
+/// messages don't wait for the disk.
 fn record_start_number(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         let met = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };
-        // An error means that another start was seen in the meantime. Its connections replace those of this one.
+        // An error means that another start of the peer was seen in the meantime, whose connections replace this one.
         let _over = shared.peering.starts.check_peer(peer.node, &met, &shared.view, &shared.stop).await;
     });
 }

@@ -1,10 +1,11 @@
-//! Maintains one connection to a peer: connects, sends the queue, and reconnects when the connection breaks.
+//! Maintains one outbound connection to a peer: connects, sends the queued messages, and reconnects on failure.
 //!
-//! Each attempt begins with gRPC. If the peer says that it takes frames, a connection for those replaces the first before any
-//! message is sent. If that one can't be opened, as behind a proxy for HTTP/2, the first stays.
+//! Every attempt starts with gRPC. If the peer supports the framed protocol, a framed connection replaces the gRPC
+//! connection before any message is sent. If the framed connection can't be opened, for example behind an HTTP/2 proxy,
+//! the gRPC connection is kept.
 //!
-//! Frames have the same TLS and checks as gRPC, and save about a tenth of a put's CPU. Connections with release 0.1.0
-//! stay gRPC.
+//! The framed protocol uses the same TLS and the same checks as gRPC, and saves about 10% of the CPU time of a put.
+//! Connections to release 0.1.0 always use gRPC.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -40,12 +41,12 @@ use crate::{
     telemetry::vitals::disruptions::Cause,
 };
 
-/// Pause after the first failed attempt. It doubles up to [`BACKOFF_MAX`].
+/// Initial reconnect backoff. It doubles with each failed attempt, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
-/// Longest pause between attempts.
+/// Maximum backoff between connection attempts.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// Keeps one connection alive.
+/// The task that maintains one outbound connection (lane) to a peer and reconnects when it breaks.
 pub(super) struct LaneTask {
     to: NodeId,
     lane: Lane,
@@ -54,27 +55,29 @@ pub(super) struct LaneTask {
     refusals: Arc<HandshakeRefusals>,
 }
 
-/// The answer of a peer to the greeting.
+/// An outbound connection whose handshake succeeded, with what the peer reported about itself.
 struct EstablishedLink {
     link: Link,
     takes_frames: bool,
-    /// The start of its data directory; `None` if it is not founded.
+    /// The current start of the peer's data directory, or `None` unless both nodes are bootstrapped into the same
+    /// cluster.
     start: Option<Start>,
-    /// The level of its build.
+    /// The feature level that the peer advertised.
     level: Level,
 }
 
-/// Why a connection ended or could not be opened.
+/// The reason a peer connection closed or could not be opened.
 enum DisconnectReason {
-    /// The peer was not reached or did not complete the handshake.
+    /// The peer was unreachable or did not complete the handshake.
     ConnectFailed(String),
-    /// The peer or the network has ended it. Messages may be lost.
+    /// The peer or the network closed the connection. Messages may have been lost.
     Lost(String),
-    /// This node has ended it. Messages may be lost.
+    /// The local node closed the connection. Messages may have been lost.
     Closed(String),
 }
 
-/// The end of the last connection. It was the network's doing if the same process answers again.
+/// Records how the previous connection to a peer was lost. If the same peer process accepts the next connection, the
+/// loss is attributed to the network.
 struct ConnectionLoss {
     run: u64,
     reason: String,
@@ -91,15 +94,15 @@ impl LaneTask {
         Self { to, lane, queue: Arc::clone(queue), shared: Arc::clone(shared), refusals: Arc::clone(refusals) }
     }
 
-    /// Connects for as long as the node runs.
+    /// Keeps the connection open, reconnecting with backoff, until the task is cancelled.
     pub(super) async fn run(self) {
         let mut contact = PeerLiveness::new(&self.shared.inbox, self.to);
         let mut loss = None;
         let mut backoff = BACKOFF_MIN;
         let mut address_index = 0;
         loop {
-            // A peer may have several addresses, such as the configured one and the map's. Failed attempts take them in
-            // turn.
+            // A peer may have several addresses, such as the configured one and the one in the map. Each failed attempt
+            // moves on to the next.
             let addresses = self.shared.view.addresses_to_dial(self.to);
             let address = addresses.get(address_index % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
@@ -124,7 +127,7 @@ impl LaneTask {
                 }
             };
 
-            // A broken connection may have lost messages that had already left the queue, so the core is told even if
+            // A broken connection may have lost messages that had already left the queue, so notify the core even if
             // the queue was empty.
             if (lost || was_up) && self.shared.identity.cluster().is_some() {
                 self.shared.metrics.undelivered();
@@ -132,25 +135,27 @@ impl LaneTask {
             }
             tracing::debug!(peer = %self.to, lane = ?self.lane, address, %reason, "no connection");
 
-            // A failover may be waiting for the next attempt. Only connections that end at once are paced.
+            // A failover may be waiting for the result of the next attempt, so skip the backoff unless the connection
+            // closed right after it opened.
             if contact.is_alive() && (!was_up || began.elapsed() >= BACKOFF_MIN) {
                 backoff = BACKOFF_MIN;
                 continue;
             }
 
-            // A connection that breaks and is restored at once is not logged.
+            // A connection that breaks and is immediately restored is not logged.
             if !was_up && self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 self.record_connect_failure(address, &addresses, reason);
                 address_index += 1;
             }
 
             backoff = if was_up { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
-            // The jitter keeps nodes from reconnecting all at the same moment.
+            // Jitter keeps nodes from all reconnecting at the same time.
             sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         }
     }
 
-    /// Notes why the peer is not reached at one of its addresses. The main connection stands for all.
+    /// Records why the peer is unreachable at `address`. Only failures of the main connection are recorded, since it
+    /// represents all connections to the peer.
     fn record_connect_failure(&self, address: &str, addresses: &[String], reason: String) {
         if self.lane == Lane::Main {
             let missed = UnreachablePeer { node: self.to, address: address.to_owned(), reason };
@@ -161,12 +166,14 @@ impl LaneTask {
                 clock::now(),
             );
         } else if reason == LARGE_PACKETS_LOST {
-            // A leader that has stepped down sends nothing long any more, so the main connection would never notice.
+            // A leader that stepped down no longer sends large messages, so the main connection wouldn't detect the
+            // problem without a new handshake.
             self.shared.peering.contacts.recheck(self.to).notify_waiters();
         }
     }
 
-    /// Connects, and uses the connection until it breaks.
+    /// Connects to the peer and sends queued messages until the connection closes. Returns the reason it closed or
+    /// failed to open.
     async fn connect(
         &self,
         address: &str,
@@ -180,7 +187,7 @@ impl LaneTask {
             Err(reason) => return DisconnectReason::ConnectFailed(reason),
         };
 
-        // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
+        // The required level may have risen during the handshake, so the queue checks it under its own lock.
         if !self.queue.connected(established.level) {
             return DisconnectReason::ConnectFailed(self.too_old_reason(established.level));
         }
@@ -196,9 +203,9 @@ impl LaneTask {
             self.count_broken_connection(&loss.reason);
         }
 
-        // Only the main connection tells whether the peer is alive.
+        // Only the main connection determines whether the peer is alive.
         let start = established.start.filter(|_| self.lane == Lane::Main);
-        // Keepalive pings prove every second that this start of the peer is running.
+        // While the connection is open, keepalive pings confirm every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.peering.starts.mark_connected(self.to, start));
         match start {
             Some(start) => contact.connected(start.run, established.level),
@@ -232,13 +239,15 @@ impl LaneTask {
         Ok(established)
     }
 
-    /// Replaces a gRPC connection by one for frames, if that can be opened.
+    /// Tries to replace a gRPC connection with a framed connection. Returns the gRPC connection if that is unsupported
+    /// or fails.
     async fn switch_to_frames(&self, address: &str, by_grpc: EstablishedLink) -> EstablishedLink {
         if !by_grpc.takes_frames || by_grpc.start.is_none() || self.shared.identity.level < Level::MEMBERS {
             return by_grpc;
         }
 
-        // Commits wait for long appends too. With frames, no sign of life waits behind a long message.
+        // Commits also depend on large appends, so the bulk lane gets frequent pings too. With frames, keepalives don't
+        // get stuck behind a large message.
         let pings = if self.lane == Lane::Snapshot { PingFrequency::Rare } else { PingFrequency::Frequent };
         let hello = || padded_hello(&self.shared, self.to, self.lane);
         let opening = async {
@@ -270,13 +279,13 @@ impl LaneTask {
         self.shared.vitals.disruptions.record(cause, text, clock::now());
     }
 
-    /// Why a peer whose build has this level can't be talked to.
+    /// Returns the error message for a peer whose feature level is too low for this cluster.
     fn too_old_reason(&self, level: Level) -> String {
         let refusal = check_level(self.to, level, self.shared.peering.level_needed()).err();
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
 
-    /// Judges the answer to the greeting.
+    /// Validates the peer's handshake response, and returns the established connection or the reason for the failure.
     async fn check_handshake_response(&self, handshake_result: HandshakeResult) -> Result<EstablishedLink, String> {
         let (link, first) = handshake_result?;
         match first {
@@ -291,8 +300,9 @@ impl LaneTask {
         }
     }
 
-    /// Checks the start of the peer that answered. Returns `None` if the peer is not founded: a wiped disk counts its
-    /// starts from the beginning, and a founding message tells it what to do.
+    /// Validates the data directory start in a peer's handshake response. Returns `None` without checking unless both
+    /// nodes are bootstrapped into the same cluster: a wiped disk restarts its count, and is handled by the bootstrap
+    /// protocol instead.
     async fn check_start(&self, welcome: &v1::PeerWelcome) -> Result<Option<Start>, String> {
         let own = self.shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0));
         if own.is_none_or(|own| own != welcome.cluster) {
@@ -308,12 +318,13 @@ impl LaneTask {
         Ok(Some(met.start))
     }
 
-    /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
+    /// Sends queued messages until the connection closes. Messages that were already dequeued at that point may be
+    /// lost.
     async fn send_queue(&self, established: EstablishedLink, is_bootstrapped: bool) -> DisconnectReason {
         let EstablishedLink { link, start, level, .. } = established;
         let starts = &self.shared.peering.starts;
-        // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
-        // from before.
+        // When this node increments its start number, it announces the number in an empty batch, so that the peer can
+        // reject older copies of this data directory.
         let counted = pin!(starts.until_number_exceeds(starts.own().start.number));
         let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
             let batch = tokio::select! {
@@ -340,7 +351,7 @@ impl LaneTask {
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old_reason(level),
-            // A handshake without a cluster id is valid for the founding only.
+            // A handshake without a cluster id is only valid during bootstrap.
             () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => "the cluster is founded".to_owned(),
         };
         DisconnectReason::Closed(reason)

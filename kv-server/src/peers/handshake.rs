@@ -1,7 +1,7 @@
-//! The greeting with which this node opens a connection.
+//! The handshake that this node sends when it opens a peer connection.
 //!
-//! It is padded beyond the size of a packet. A path with a wrong MTU passes small packets and loses large ones, and must
-//! count as broken.
+//! The handshake is padded to be larger than one packet. A network path with a misconfigured MTU delivers small packets
+//! but drops large ones, and must be treated as broken.
 
 use std::{pin::pin, time::Duration};
 
@@ -17,17 +17,21 @@ use crate::{
     shared::{Shared, peering::directory_starts as starts},
 };
 
-/// Longer than a jumbo frame. It fits into TCP's first window, so it costs no further round trip.
+/// Padding that makes a handshake larger than a jumbo frame. It still fits in TCP's initial window, so it costs no
+/// extra round trip.
 static PADDING: [u8; 10_000] = [0; 10_000];
-/// After this time without an answer, a short greeting is tried beside the long one.
+/// If the padded handshake gets no response within this time, an unpadded handshake is tried concurrently to detect MTU
+/// problems.
 const SMALL_HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
-/// The time that the long greeting still gets once the short one is answered. A busy peer answers both together.
+/// Additional time allowed for the padded handshake after the unpadded one got a response. A peer that was merely busy
+/// responds to both at about the same time.
 const PADDED_HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 
-/// The reason for which a greeting fails if only short ones are answered.
+/// The error message for a peer that responds to unpadded handshakes but not to padded ones.
 pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost; check the MTU of the path";
 
-/// Greets a peer by gRPC. The error says so if only short greetings are answered. The caller limits the time.
+/// Opens a gRPC connection to a peer and performs the padded handshake. Fails with `LARGE_PACKETS_LOST` if only an
+/// unpadded handshake gets a response. The caller must apply a timeout.
 pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
     let pings = if lane == Lane::Main { PingFrequency::Frequent } else { PingFrequency::Rare };
     let mut long = pin!(Link::open_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
@@ -47,12 +51,12 @@ pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: 
     }
 }
 
-/// The greeting for a connection that is to carry messages.
+/// Builds the padded handshake for a connection that will carry messages.
 pub(super) fn padded_hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
     v1::PeerHello { padding: Bytes::from_static(&PADDING), ..hello(shared, to, lane) }
 }
 
-/// A short greeting that asks only for the answer.
+/// Builds an unpadded handshake for a probe connection, which only needs the response and carries no messages.
 pub(super) fn search_hello(shared: &Shared, to: NodeId) -> v1::PeerHello {
     v1::PeerHello { searches: true, ..hello(shared, to, Lane::Main) }
 }

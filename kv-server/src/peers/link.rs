@@ -1,4 +1,4 @@
-//! The sending end of a connection to a peer: a gRPC call, or [`frames`](super::frames).
+//! The sending side of a peer connection, over either a gRPC call or [`frames`](super::frames).
 
 use futures_util::{Stream, StreamExt};
 use kv_proto::{
@@ -15,20 +15,21 @@ use crate::net::{
     dial::{Dialer, PingFrequency},
 };
 
-/// Envelopes between the queue and the socket of a gRPC call. Further messages wait in the queue.
+/// Maximum number of envelopes buffered between the send queue and the socket of a gRPC call. Other messages wait in
+/// the queue.
 const ENVELOPES_MAX: usize = 2;
 
-/// A connection on which the peer has answered the greeting.
+/// An outbound peer connection on which the handshake response has been received.
 pub(super) enum Link {
     Grpc { envelopes: mpsc::Sender<v1::Envelope>, inbound: Box<Streaming<v1::Envelope>> },
     Frames(Box<OutboundConnection<Box<dyn socket::Stream>>>),
 }
 
-/// A link with the peer's first message, or the reason why there is none.
+/// The result of a handshake: the connection and the peer's first message, or an error message.
 pub(super) type HandshakeResult = Result<(Link, Option<Content>), String>;
 
 impl Link {
-    /// Calls `Exchange`, which every version serves.
+    /// Opens a connection with the `Exchange` gRPC call, which every version supports, and performs the handshake.
     pub(super) async fn open_grpc(
         dialer: &Dialer,
         address: &str,
@@ -48,7 +49,7 @@ impl Link {
         Ok((Self::Grpc { envelopes, inbound: Box::new(inbound) }, first.and_then(|first| first.content)))
     }
 
-    /// Opens a connection for frames.
+    /// Opens a connection with the framed protocol and performs the handshake.
     pub(super) async fn open_frames(
         dialer: &Dialer,
         address: &str,
@@ -61,13 +62,13 @@ impl Link {
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
     }
 
-    /// Sends envelopes until they or the connection end, and returns the reason.
+    /// Sends envelopes until `outgoing` is exhausted or the connection closes, and returns the reason it stopped.
     pub(super) async fn send(self, mut outgoing: impl Stream<Item = v1::Envelope> + Unpin) -> String {
         let heard = match self {
             Self::Frames(sending) => sending.send(outgoing).await,
             Self::Grpc { envelopes, mut inbound } => {
                 let send = async {
-                    // Waits for room first, so that whatever is taken from the queue is sent at once.
+                    // Reserve channel capacity first, so that anything taken from the queue is sent immediately.
                     while let Ok(room) = envelopes.reserve().await
                         && let Some(envelope) = outgoing.next().await
                     {
@@ -94,7 +95,7 @@ fn hello_envelope(hello: v1::PeerHello) -> v1::Envelope {
 
 fn reason(status: Status) -> String {
     match status.code() {
-        // Every version serves the call, at its port for peers.
+        // Every version serves this call on its peer port.
         Code::Unimplemented => "this is no node's port for peers; is it the one for clients or HTTP?".to_owned(),
         _ => status.message().to_owned(),
     }

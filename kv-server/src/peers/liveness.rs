@@ -1,8 +1,9 @@
-//! Tells the core whether a peer is alive.
+//! Tracks whether a peer is alive, and reports changes to the core.
 //!
-//! The followers of a lost peer elect at once. But a connection also ends when a proxy resets it. So the contact outlasts
-//! its connection until a new one is refused, is not answered in time, or reaches another process. The port of a killed
-//! process refuses within a round trip, so that failover stays quick.
+//! When a peer is reported lost, its followers start elections immediately. But a connection can also close just
+//! because a proxy reset it. So a peer is still considered alive after its connection closes, until a new connection is
+//! refused, times out, or reaches a different process. The port of a killed process refuses connections within one
+//! round trip, so failover remains fast.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -11,18 +12,21 @@ use tokio::time::timeout;
 
 use crate::shared::inbox::{Event, Inbox};
 
-/// The time that a peer gets to answer a new connection. A proxy may hold one for a peer that is dead.
+/// Base time that a peer has to complete a new handshake before it is reported lost. A proxy may hold a connection open
+/// for a dead peer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A distant peer gets these round trips on top: for TCP, TLS and the greeting.
+/// Number of round trips added to the handshake timeout to allow for distant peers: one each for TCP, TLS and the peer
+/// handshake.
 const HANDSHAKE_ROUND_TRIPS: u32 = 3;
-/// Failed attempts after which the peer is lost. The reset that has ended the connection may hit the first one too.
+/// Number of consecutive failed connection attempts after which a peer is reported lost. One is not enough, because the
+/// reset that closed the connection may also hit the first attempt.
 const FAILURES_MAX: u32 = 2;
 
-/// The core's contact with one peer. Dropping it ends the contact.
+/// Tracks whether one peer is alive and reports changes to the core. Dropping it reports the peer as lost.
 pub(super) struct PeerLiveness {
     inbox: Arc<Inbox>,
     peer: NodeId,
-    /// The peer's process, while the core takes it for alive.
+    /// The run id of the peer's process, or `None` if the peer is not considered alive.
     run: Option<u64>,
     failures: u32,
 }
@@ -32,14 +36,14 @@ impl PeerLiveness {
         Self { inbox: Arc::clone(inbox), peer, run: None, failures: 0 }
     }
 
-    /// Whether the core takes the peer for alive.
+    /// Returns whether the peer is currently reported to the core as alive.
     pub(super) fn is_alive(&self) -> bool {
         self.run.is_some()
     }
 
-    /// Notes a new main connection to this process of the peer.
+    /// Records a new main connection to the peer process identified by `run`, and reports the peer as alive.
     pub(super) fn connected(&mut self, run: u64, level: Level) {
-        // A new process leads none of the shards that the last one led.
+        // A restarted peer leads none of the shards that its previous process led.
         if self.run != Some(run) {
             self.mark_lost();
         }
@@ -49,7 +53,7 @@ impl PeerLiveness {
         self.inbox.push(Event::Input(Input::Contact { peer: self.peer, level: Some(level) }));
     }
 
-    /// Waits for the answer to a greeting, and ends the contact if that takes long.
+    /// Waits for a handshake response. If it takes too long, reports the peer as lost and keeps waiting.
     pub(super) async fn await_handshake<T>(&mut self, round_trip: Duration, answer: impl Future<Output = T>) -> T {
         let mut answer = pin!(answer);
         if let Ok(answer) = timeout(HANDSHAKE_TIMEOUT + HANDSHAKE_ROUND_TRIPS * round_trip, &mut answer).await {
@@ -59,7 +63,7 @@ impl PeerLiveness {
         answer.await
     }
 
-    /// Notes a failed attempt to connect.
+    /// Records a failed connection attempt, and reports the peer as lost after `FAILURES_MAX` consecutive failures.
     pub(super) fn attempt_failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
         if self.failures >= FAILURES_MAX {
@@ -67,7 +71,7 @@ impl PeerLiveness {
         }
     }
 
-    /// Tells the core that the peer is lost, unless it knows.
+    /// Reports the peer to the core as lost, if it was considered alive.
     pub(super) fn mark_lost(&mut self) {
         if self.run.take().is_some() {
             self.inbox.push(Event::Input(Input::Contact { peer: self.peer, level: None }));
@@ -88,7 +92,7 @@ mod tests {
     use super::*;
     use crate::support::clock;
 
-    /// Whether the core has been told of a loss since the last call.
+    /// Drains the inbox and returns whether it contained a report of a lost peer.
     fn was_lost(inbox: &Inbox) -> bool {
         let mut events = Vec::new();
         inbox.take(clock::now(), &mut events);

@@ -1,23 +1,27 @@
-//! Connections between nodes: each node opens a main one to each peer, which also shows whether that is alive. It opens
-//! those for long messages and for snapshots to peers that share a shard with it, and to others on demand. The peers are
-//! those of the newest map; before the cluster is founded, they are the configured members.
+//! Connections between nodes.
 //!
-//! A node sends on the connections that it opened and reads on those that its peers opened. Messages of one connection
-//! keep their order. They are dropped if a queue is full or a connection breaks; the core is told, and they are never
-//! sent twice.
+//! Each node opens a main connection to every peer, which also serves to detect whether the peer is alive. It opens two
+//! more connections, for bulk messages and for snapshots, eagerly to peers that share a shard with it and on demand to
+//! others. The three connections are called *lanes*. The peers are the nodes in the latest shard map or, before
+//! bootstrap, the configured members.
 //!
-//! Heartbeats must not pass where appends can't, or a leader would keep a shard that it can't serve. So long appends
-//! take the main connection while their own can't be restored. If the path loses them, they block that one too. It
-//! then stays down, because a [`handshake`] is long.
+//! A node sends on the connections that it opened and receives on those that its peers opened. Messages on one
+//! connection are delivered in order. They are dropped if a queue is full or a connection breaks. The core is notified
+//! of the loss, and no message is ever sent twice.
 //!
-//! The log warns in three cases:
+//! Heartbeats must not get through where appends can't, or a leader would keep a shard that it can't serve. So large
+//! appends fall back to the main connection while the bulk connection can't be restored. If the network path drops
+//! large packets, they block the main connection too. It then stays down, because the [`handshake`] is padded to be
+//! large.
+//!
+//! A warning is logged in three cases:
 //!
 //! - A peer is unreachable for 30 s, unless it is drained, dead or leaving.
-//! - Peers answer, but none has connected to this node for 10 to 20 s.
-//! - A peer contradicts the map for 30 s.
+//! - Peers are reachable, but none of them has connected to this node for 10 to 20 s.
+//! - A peer's messages are inconsistent with the shard map for 30 s.
 //!
-//! Invariant: once the core needs a level, no later message reaches a peer whose build has a lower one. Each queue
-//! closes at once if it leads to such a peer, and refuses one that answers later.
+//! Invariant: once the core requires a feature level, no later message reaches a peer whose build has a lower level. A
+//! queue that is connected to such a peer closes immediately, and later connections to such a peer are rejected.
 
 mod accept;
 mod connect;
@@ -59,7 +63,7 @@ pub(crate) use self::{
     frames::PREFACE,
 };
 
-/// The connections to all peers.
+/// The outbound connections to all peers, with their send queues.
 pub(crate) struct Peers {
     shared: Arc<Shared>,
     refusals: Arc<HandshakeRefusals>,
@@ -67,14 +71,15 @@ pub(crate) struct Peers {
     fallback_warnings: LogRateLimit,
 }
 
-/// One connection, and the task that maintains it until this is dropped.
+/// The send queue of one peer connection, and a guard that cancels the connection's task on drop.
 struct OpenLane {
     queue: Arc<LaneQueue>,
     _task: DropGuard,
 }
 
 impl Peers {
-    /// Starts to connect to all other configured members. Must be called inside the event loop's runtime.
+    /// Starts connecting to all other configured members, and spawns the related background tasks. Must be called
+    /// within the event loop's runtime.
     pub(crate) fn start(shared: &Arc<Shared>) -> Self {
         shared.spawn("the count of its starts", |shared| async move {
             shared.peering.starts.increment_periodically(&shared.stop).await;
@@ -91,7 +96,7 @@ impl Peers {
         peers
     }
 
-    /// Connects to the nodes of a new map, and ends the connections to those that it no longer has.
+    /// Connects to the nodes in a new shard map, and disconnects from nodes that are no longer in it.
     pub(crate) fn apply_map(&mut self, map: &ShardMap) {
         self.connect_to(&map.nodes.iter().map(|node| node.node).collect());
         let own = self.shared.identity.node();
@@ -101,12 +106,12 @@ impl Peers {
         }
     }
 
-    /// Ends the connections of a founding that the node has left.
+    /// Closes all peer connections. Called when the node abandons a bootstrap attempt.
     pub(crate) fn disconnect(&mut self) {
         self.connect_to(&BTreeSet::new());
     }
 
-    /// Requires this level of all peers' builds from now on. Connections to older ones end.
+    /// Requires all peers to support feature level `level` from now on, and closes connections to older builds.
     pub(crate) fn require_level(&self, level: Level) {
         self.shared.peering.require_level(level);
         self.lanes.values().for_each(|lane| lane.queue.require_level(level));
@@ -140,7 +145,7 @@ impl Peers {
         self.lanes.insert((node, lane), OpenLane { queue, _task: is_over.drop_guard() });
     }
 
-    /// Queues a message of the core. If it is dropped at once, the core is told.
+    /// Queues a message from the core for sending. Notifies the core if the message can't be queued.
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
         let lane = self.choose_lane(to, message.lane());
         let shard = message.shard();
@@ -159,14 +164,15 @@ impl Peers {
         }
     }
 
-    /// The lane that a message takes: its own, or the main one if only that can be connected.
+    /// Selects the connection (lane) for a message that normally uses `own`. Bulk messages fall back to the main lane
+    /// if only that one can be connected.
     fn choose_lane(&mut self, to: NodeId, own: Lane) -> Lane {
-        // A node without a main lane is no member, and gets no other.
+        // A node without a main lane is not a member, so don't open other lanes to it.
         if own == Lane::Main || !self.lanes.contains_key(&(to, Lane::Main)) {
             return own;
         }
 
-        // Only partners get these lanes in advance.
+        // These lanes are only opened in advance for peers that share a shard with this node.
         self.open(to, own);
         let main = &self.lanes[&(to, Lane::Main)].queue;
         if !self.lanes[&(to, own)].queue.falls_back_to(main) {
@@ -179,16 +185,16 @@ impl Peers {
                 "a connection for long messages is not made in time; check the MTU, and limits of connections"
             );
         }
-        // A snapshot would hold up the heartbeats for too long.
+        // Snapshots never fall back, because they would delay heartbeats for too long.
         if own == Lane::Bulk { Lane::Main } else { own }
     }
 
-    /// Queues a message of the founding protocol, which repeats lost messages.
+    /// Queues a bootstrap message. Failures are ignored, because the bootstrap protocol resends lost messages.
     pub(crate) fn send_bootstrap(&self, to: NodeId, message: &BootstrapMessage) {
         let _asked_again = self.put(to, Lane::Main, || (bootstrap_to_wire(message), 1_024));
     }
 
-    /// Number of queued messages.
+    /// Returns the total number of messages queued for all peers.
     pub(crate) fn queued(&self) -> usize {
         self.lanes.values().map(|lane| lane.queue.len()).sum()
     }

@@ -1,5 +1,5 @@
-//! Bounded queue of one connection to a peer. It is sent one envelope at a time. Consecutive heartbeats share a
-//! message, even if they are from different turns.
+//! The bounded send queue of one peer connection. Messages are sent in batches, one envelope at a time. Consecutive
+//! heartbeats are coalesced into one message, even if they come from different event loop turns.
 
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 
@@ -9,58 +9,65 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::{convert::HeartbeatRow, support::locks::lock};
 
-/// Limit of messages. Above it messages are dropped, and the core is told.
+/// Maximum number of queued messages per connection. Excess messages are dropped, and the core is notified.
 const MESSAGES_MAX: usize = 16_384;
-/// Limit of bytes for the main connection. Above it messages are dropped, and the core is told.
+/// Maximum number of queued bytes for the main connection. Excess messages are dropped, and the core is notified.
 const MAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Limit of bytes for the bulk and the snapshot connection. Above it messages are dropped, and the core is told.
+/// Maximum number of queued bytes for a bulk or snapshot connection. Excess messages are dropped, and the core is
+/// notified.
 const BULK_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Lower bound of these limits when memory is short: a few of the longest messages.
+/// Lower bound for a queue's byte limit when it is scaled down to fit a small memory budget. Enough for a few of the
+/// largest messages.
 const BYTES_MIN: usize = 4 * 1024 * 1024;
-/// Bytes of one envelope. A single message may be longer.
+/// Maximum size of one envelope (a batch of messages) in bytes. A single larger message is sent in an envelope of its
+/// own.
 const ENVELOPE_BYTES_MAX: usize = 1024 * 1024;
-/// After this time without a connection, a lane's messages take the main one. An ordinary reconnection is quicker.
+/// How long a lane must be disconnected before its messages fall back to the main connection. A normal reconnect takes
+/// less time.
 const FALLBACK_WAIT: Duration = Duration::from_secs(1);
 
-/// The queue of one connection.
+/// The bounded send queue of one peer connection.
 pub(super) struct LaneQueue {
     bytes_max: usize,
     waiting: Mutex<QueueState>,
     filled: Notify,
-    /// The time at which the connection was last made or lost.
+    /// When the connection was last established or lost.
     changed_at: Mutex<Instant>,
 }
 
 #[derive(Default)]
 struct QueueState {
     messages: VecDeque<(v1::PeerMessage, usize)>,
-    /// Number of messages, with each heartbeat counted separately.
+    /// Number of queued messages, counting each coalesced heartbeat separately.
     count: usize,
     bytes: usize,
-    /// Set after a failed attempt to connect, until the next one starts. Messages are dropped meanwhile.
+    /// Whether new messages are dropped. Set when the connection fails or is closed, and cleared when the next
+    /// connection attempt starts.
     down: bool,
-    /// The level of the peer's build, while there is a connection.
+    /// The peer's feature level, or `None` while disconnected.
     level: Option<Level>,
-    /// The level that the peer's build needs.
+    /// The minimum feature level that the peer must support.
     level_needed: Level,
 }
 
 impl QueueState {
-    /// Drops all messages, and those that come until the next attempt to connect.
+    /// Drops all queued messages, and rejects new ones until the next connection attempt.
     fn close(&mut self) {
         *self = Self { down: true, level_needed: self.level_needed, ..Self::default() };
     }
 }
 
 impl LaneQueue {
-    /// An empty queue. Its byte limit is scaled by `scale_permille`, but always allows an envelope.
+    /// Creates an empty queue. Its byte limit is scaled by `scale_permille`, but is always large enough for a full
+    /// envelope.
     pub(super) fn new(lane: Lane, scale_permille: usize) -> Self {
         let bytes_max = if lane == Lane::Main { MAIN_BYTES_MAX } else { BULK_BYTES_MAX };
         let bytes_max = shrunk_bytes(bytes_max, scale_permille).max(BYTES_MIN);
         Self { bytes_max, waiting: Mutex::default(), filled: Notify::new(), changed_at: Mutex::new(Instant::now()) }
     }
 
-    /// Whether this lane has had no connection for a while, although the main lane had one all that time.
+    /// Returns whether this lane's messages should fall back to the `main` lane, because this lane has been
+    /// disconnected for `FALLBACK_WAIT` while `main` was connected.
     pub(super) fn falls_back_to(&self, main: &Self) -> bool {
         if self.is_connected() || !main.is_connected() {
             return false;
@@ -72,18 +79,18 @@ impl LaneQueue {
         lock(&self.waiting).level.is_some()
     }
 
-    /// Whether messages are accepted.
+    /// Returns whether the queue currently accepts messages.
     pub(super) fn is_up(&self) -> bool {
         !lock(&self.waiting).down
     }
 
-    /// Adds a message. False if it was dropped.
+    /// Enqueues a message. Returns `false` if it was dropped because the queue is full or closed.
     pub(super) fn push(&self, message: v1::PeerMessage, bytes: usize) -> bool {
         self.put(bytes, |messages| messages.push_back((message, bytes)))
     }
 
-    /// Adds a heartbeat. False if it was dropped. It joins the last message if that consists of heartbeats, which keeps
-    /// the order.
+    /// Enqueues a heartbeat, or returns `false` if the queue is full or closed. The heartbeat is coalesced into the
+    /// last queued message if that is a batch of heartbeats, which preserves the order.
     pub(super) fn push_heartbeat(&self, heartbeat: HeartbeatRow, bytes: usize) -> bool {
         self.put(bytes, |messages| {
             if let Some((last, last_bytes)) = messages.back_mut()
@@ -101,7 +108,7 @@ impl LaneQueue {
         if waiting.down || waiting.count >= MESSAGES_MAX || waiting.bytes + bytes > self.bytes_max {
             return false;
         }
-        // The receiver takes everything before it waits, so only the first message has to wake it.
+        // The receiver drains the queue before it waits, so only the first message needs to wake it.
         let wakes = waiting.messages.is_empty();
         waiting.bytes += bytes;
         waiting.count += 1;
@@ -113,7 +120,8 @@ impl LaneQueue {
         true
     }
 
-    /// Waits for the next envelope. `None` if the connection must end, because the peer's build is too old.
+    /// Waits for the next batch of messages. Returns `None` if the connection must close because the peer's build is
+    /// too old.
     pub(super) async fn next(&self) -> Option<v1::PeerBatch> {
         loop {
             if let Some(batch) = self.take() {
@@ -126,8 +134,8 @@ impl LaneQueue {
         }
     }
 
-    /// Notes that a peer has answered, whose build has this level. False if that is too low: the connection must not be
-    /// used.
+    /// Records a new connection to a peer with feature level `level`. Returns `false` if that level is too low, in
+    /// which case the connection must not be used.
     pub(super) fn connected(&self, level: Level) -> bool {
         let mut waiting = lock(&self.waiting);
         waiting.level = Some(level);
@@ -135,8 +143,8 @@ impl LaneQueue {
         level >= waiting.level_needed
     }
 
-    /// Requires this level of the peer's build. If it has a lower one, no message that is added from now on is sent on
-    /// the present connection.
+    /// Sets the minimum feature level for the peer. If the connected peer's level is lower, the queue closes, so that
+    /// no later message is sent on the current connection.
     pub(super) fn require_level(&self, level: Level) {
         let mut waiting = lock(&self.waiting);
         waiting.level_needed = level;
@@ -147,12 +155,13 @@ impl LaneQueue {
         }
     }
 
-    /// Accepts messages again, because an attempt to connect starts.
+    /// Reopens the queue for messages at the start of a connection attempt.
     pub(super) fn begin(&self) {
         lock(&self.waiting).down = false;
     }
 
-    /// Drops all messages after the connection broke or could not be opened. True if there were any.
+    /// Closes the queue after the connection broke or could not be opened. Returns whether any queued messages were
+    /// dropped.
     pub(super) fn fail(&self) -> bool {
         let mut waiting = lock(&self.waiting);
         if waiting.level.is_some() {
@@ -173,7 +182,7 @@ impl LaneQueue {
         let mut bytes = 0;
         let mut count = 0;
         while let Some((_, more)) = waiting.messages.front() {
-            // The first message is taken whatever its size, or a long one would block the queue.
+            // Always take the first message regardless of its size, or a large message would block the queue.
             if !messages.is_empty() && bytes + more > ENVELOPE_BYTES_MAX {
                 break;
             }

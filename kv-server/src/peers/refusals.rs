@@ -1,4 +1,4 @@
-//! A node's reaction to peers that refuse its handshakes.
+//! Handles peers that reject this node's handshakes.
 
 use std::sync::Mutex;
 
@@ -20,16 +20,19 @@ use crate::{
     },
 };
 
-/// Collects the refusals of this node's handshakes. The core decides what follows from them.
+/// Tracks which peers rejected this node's handshakes. The core's `RefusalTracker` decides whether the node must stop
+/// as a result.
 #[derive(Default)]
 pub(super) struct HandshakeRefusals {
     received: Mutex<identity::RefusalTracker>,
 }
 
 impl HandshakeRefusals {
-    /// Handles a refused handshake, and returns why the peer is not reached.
+    /// Handles a peer's rejection of this node's handshake, which may stop the node. Returns the reason to report for
+    /// the failed connection.
     pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
-        // The peer's advice to upgrade this node would be wrong. The next greeting has the level of its build.
+        // The peer's advice to upgrade this node would be wrong here: the next handshake advertises the build's real
+        // level.
         if shared.peering.hold.release_if_level_rose(
             shared.identity.node(),
             shared.peering.level_needed(),
@@ -44,11 +47,11 @@ impl HandshakeRefusals {
             v1::RefusalReason::StillRuns => RefusalKind::StillRuns,
             v1::RefusalReason::WrongCluster => RefusalKind::OtherCluster,
             v1::RefusalReason::WrongNode | v1::RefusalReason::Protocol => RefusalKind::Passing,
-            // This version does not know the reason. The peer counts as not reached.
+            // The peer gave no reason code, or one that this version doesn't know. Treat the peer as unreachable.
             v1::RefusalReason::Unspecified => return refusal.message,
         };
 
-        // A peer with an older map has not heard that this node has joined. Its ban must not stop the node.
+        // A peer with an older map doesn't know yet that this node joined, so its rejection must not stop the node.
         let admitted = shared.identity.cluster().and_then(|cluster| cluster.admitted);
         let told_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
@@ -62,12 +65,12 @@ impl HandshakeRefusals {
                 if expelled.is_copy {
                     shared.peering.starts.mark_as_copy(by);
                 }
-                // The directory of a node that is not founded can't be wrong, so its configuration is.
+                // Before bootstrap the data directory can't be at fault, so the configuration must be.
                 let is_bootstrapped = shared.identity.cluster().is_some();
                 let trouble = if is_bootstrapped { Trouble::DataDirectory } else { Trouble::Configuration };
                 let failure = Failure::new(trouble, expelled.message);
-                // The wire has no reason of its own for a removal, so the text tells it. That works with older builds
-                // too.
+                // The protocol has no separate reason code for a removed node, so match on the message text. This also
+                // works with older builds.
                 if is_bootstrapped && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string()
                 {
                     shared.stop.retire(failure);
@@ -75,28 +78,30 @@ impl HandshakeRefusals {
                     shared.stop.fail_with(failure);
                 }
             }
-            // After a restart a peer needs seconds to notice that the last process is gone, if no packet told it.
+            // After a restart, a peer needs a few seconds to detect that the previous process is gone, unless it saw
+            // the connection close.
             None if kind == RefusalKind::StillRuns => {
                 return "it waits until this node's last process no longer answers".to_owned();
             }
-            // Another member may have the address now. That counts as not reached.
+            // The address may now belong to another member. Treat the peer as unreachable.
             None if refusal.reason() == v1::RefusalReason::WrongNode => {}
             None => shared.peering.contacts.log_refusal_by_peer(by, &refusal.message),
         }
         refusal.message
     }
 
-    /// Handles an accepted handshake.
+    /// Records that peer `by` accepted this node's handshake.
     pub(super) fn on_accepted(&self, by: NodeId) {
         lock(&self.received).record_acceptance(by);
     }
 }
 
-/// A listed node that a member bans does not end, but joins. The founding protocol decides that, since the node may have
-/// another incarnation by now than the one with which it greeted.
+/// Handles a handshake rejection for a node that was started with `--peers` and has no cluster yet. If an existing
+/// member bans the node, the node should join the cluster instead of exiting. The decision is passed to the bootstrap
+/// protocol, because the node's incarnation may have changed since the handshake.
 ///
 /// # Errors
-/// Why the peer is not reached, if the refusal is such a ban.
+/// Returns the reason for the failed connection if the rejection is such a ban.
 pub(super) fn check_listed(
     shared: &Shared,
     by: NodeId,

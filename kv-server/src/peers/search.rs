@@ -1,8 +1,10 @@
-//! Finds peers that have moved while the map can't say so, as when all nodes get new addresses at once.
+//! Finds peers whose addresses changed while the shard map can't be updated, for example when all nodes get new
+//! addresses at the same time.
 //!
-//! While it misses a peer, a node greets the addresses in `--cluster` and `--join`, and the peers that it reaches. Each
-//! greeting announces its address, and each answer lists those that the other node has heard. So the members find each
-//! other if their configured addresses connect them, in either direction and over any number of steps.
+//! While any peer is unreachable, a node sends probe handshakes to the addresses in `--cluster` and `--join`, and to
+//! the peers it can reach. Each handshake announces the sender's address, and each response lists the addresses
+//! announced to the responder. Members therefore find each other as long as their configured addresses link them, in
+//! either direction and over any number of hops.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,15 +21,15 @@ use crate::{
     shared::Shared,
 };
 
-/// Pause before the first round. It doubles up to [`BACKOFF_MAX`] while peers are missing.
+/// Initial delay between rounds of probes. It doubles up to [`BACKOFF_MAX`] while any peer is unreachable.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Addresses that are greeted in one round, so that a dead node costs a large cluster little.
+/// Maximum number of addresses probed per round, which keeps the cost of a dead node low in a large cluster.
 const ROUND_ADDRESSES_MAX: usize = 4;
-/// For at least so long peers may answer without calling back before the node warns.
+/// Minimum time that peers must be reachable without connecting back to this node before a warning is logged.
 const INBOUND_WARNING_DELAY: Duration = Duration::from_secs(10);
 
-/// Searches for as long as the node runs.
+/// Periodically probes for the new addresses of unreachable peers. Runs for the lifetime of the node.
 pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     if shared.identity.level < Level::MEMBERS {
         return;
@@ -45,19 +47,20 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     }
 }
 
-/// Each address with the node that was there last, or node 0. Empty unless a peer is missing.
+/// Returns the addresses to probe, each with the node last known to be there, or node 0 if unknown. The result is empty
+/// if all peers are connected.
 fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     let Ok(map) = shared.view.known_map() else { return BTreeMap::new() };
     let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.identity.node());
-    // A link that was cut on request is no reason to search.
+    // A deliberately cut link doesn't trigger a search.
     if peers().all(|peer| {
         shared.peering.starts.is_connected(peer) || !shared.peering.links.allows(shared.identity.node(), peer)
     }) {
         return BTreeMap::new();
     }
 
-    // The peers that answer are asked, and the configured addresses. A missing peer's own addresses are left to its
-    // connection task.
+    // Probe the connected peers and the configured addresses. An unreachable peer's own addresses are already being
+    // tried by its connection task.
     let mut addresses: BTreeMap<_, _> =
         shared.view.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
     for peer in peers() {
@@ -70,8 +73,8 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     addresses
 }
 
-/// Greets whichever node has this address, and notes where it knows the missing peers. Older builds accept the greeting
-/// only if they are node `to`.
+/// Sends a probe handshake to whichever node is at `address`, and records the addresses it reports for unreachable
+/// peers. Older builds only accept the handshake if their node id is `to`.
 async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;
@@ -91,7 +94,8 @@ async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     }
 }
 
-/// The answer to a node that searches: this node's address, and those that the peers that it reaches have announced.
+/// Returns the addresses to include in the response to a probe: this node's own, and those announced by its connected
+/// peers.
 pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
     let Ok(map) = shared.view.known_map() else { return Vec::new() };
     let reached =
@@ -101,12 +105,12 @@ pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
     all.map(|(node, address)| v1::PeerAddress { node: node.0, address }).collect()
 }
 
-/// Warns once if peers answer this node, and none connects to it.
+/// Logs a single warning if this node can reach its peers but none of them connects to it.
 pub(super) async fn warn_if_no_inbound_peer(shared: Arc<Shared>) {
     shared.identity.until_bootstrapped().await;
     let mut were_answering = false;
     while !shared.peering.contacts.had_inbound_peer() {
-        // Peers must have answered at two looks in a row, so that they have had time to call back.
+        // Peers must be reachable on two consecutive checks, so that they have had time to connect back.
         if std::mem::replace(&mut were_answering, shared.reaches_another_host()) && were_answering {
             return tracing::warn!(reason = shared.view.no_inbound_peer_message(), "peers can't reach this node");
         }

@@ -1,4 +1,4 @@
-//! The state that the node holds for its clients, over all their connections.
+//! Node-wide state for clients, shared by all client connections.
 
 use std::{cell::LazyCell, sync::Arc};
 
@@ -14,19 +14,19 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Most subscriptions and claims that a node runs for callers of gRPC and HTTP. Further ones wait while earlier
-/// ones finish, and are rejected as overloaded otherwise.
+/// Maximum number of concurrent topic subscriptions and queue claims that a node runs for gRPC and HTTP clients.
+/// Additional calls wait as long as earlier calls keep finishing, and are otherwise rejected as overloaded.
 pub(crate) const TOPIC_READERS_MAX: usize = 1_024;
 
-/// The memory, streams and watches of all clients.
+/// The resources used by all clients of a node: connection memory, batch streams, watches and topic readers.
 pub(crate) struct Clients {
-    /// Memory that their connections hold.
+    /// Tracks the memory held by client connections.
     pub(crate) memory: Arc<PortMemory>,
-    /// Their open batch streams.
+    /// The open batch streams of all clients.
     pub(crate) streams: OpenStreams,
-    /// Their watches.
+    /// Counts and limits the watches of all clients.
     pub(crate) watches: Arc<WatchLimits>,
-    /// A permit for each of their subscriptions and claims.
+    /// Limits concurrent topic subscriptions and queue claims, each of which holds one permit.
     pub(crate) topic_readers: Arc<PermitQueue>,
 }
 
@@ -40,7 +40,8 @@ impl Clients {
         }
     }
 
-    /// Sends a new map to each batch stream: whole, or as its changes since the last version if the client takes those.
+    /// Pushes a new shard map to every open batch stream. Clients that support incremental updates receive only the
+    /// changes after version `since`.
     pub(crate) fn push_map(&self, map: &CheckedMap, since: MapVersion) {
         let changes = map_to_wire_since(map, since);
         let whole = LazyCell::new(|| map_to_wire(map.map()));

@@ -1,4 +1,4 @@
-//! The identity of this node, and the cluster to which it belongs.
+//! The identity of this node and of the cluster it belongs to.
 
 use std::sync::{
     Mutex, OnceLock,
@@ -14,35 +14,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::Config, support::locks::lock};
 
-/// The cluster, once it is founded.
+/// The bootstrapped cluster that a node belongs to.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// Its id.
+    /// The cluster's unique id, which peers compare in their handshakes.
     pub(crate) id: ClusterId,
-    /// The founding record.
+    /// The record created when the cluster was bootstrapped, which lists its initial members.
     pub(crate) record: BootstrapRecord,
-    /// If this node joined after the founding: the version of the map that admitted it.
+    /// The version of the shard map that admitted this node, or `None` if the node is an initial member.
     pub(crate) admitted: Option<MapVersion>,
 }
 
-/// The identity that a node presents to others. A node that joins or founds a cluster learns most of it while it runs.
+/// The identity that a node presents to its peers. A node that joins or bootstraps a cluster only learns most of it
+/// after startup.
 pub(crate) struct NodeIdentity {
     node: AtomicU64,
     span: tracing::Span,
-    /// The level of this build.
+    /// The highest feature level that this build supports.
     pub(crate) level: Level,
-    /// Whether it was started with `--peers`.
+    /// Whether the node was started with `--peers`.
     pub(crate) has_peer_list: bool,
-    /// The cluster that `--cluster-id` names.
+    /// The cluster id given with `--cluster-id`, if any.
     wanted_cluster: Option<ClusterId>,
-    /// It may change until the cluster is founded.
+    /// The incarnation (random id) of the data directory. It can change until the cluster is bootstrapped.
     incarnation: Mutex<Incarnation>,
     cluster: OnceLock<Cluster>,
     bootstrapped: CancellationToken,
 }
 
 impl NodeIdentity {
-    /// A node without a cluster. It has no id yet if it is to join one.
+    /// Creates the identity of a node that has no cluster yet. `node` is `None` if the node will get its id by joining
+    /// a cluster.
     pub(super) fn new(node: Option<NodeId>, config: &Config) -> Self {
         let identity = Self {
             node: AtomicU64::new(0),
@@ -60,55 +62,57 @@ impl NodeIdentity {
         identity
     }
 
-    /// The node's id; 0 until the cluster has admitted a node that joins.
+    /// Returns the node's id, or 0 if the node is joining a cluster and has not been admitted yet.
     pub(crate) fn node(&self) -> NodeId {
         NodeId(self.node.load(Ordering::Relaxed))
     }
 
-    /// Sets the id that the cluster has given to this node.
+    /// Sets the id that the cluster assigned to this node.
     pub(crate) fn set_node(&self, node: NodeId) {
         self.node.store(node.0, Ordering::Relaxed);
         self.span.record("id", node.0);
     }
 
-    /// The span of all log messages of this node. It tells the nodes of one process apart.
+    /// Returns the tracing span for this node's log messages, which distinguishes nodes that share a process.
     pub(crate) fn span(&self) -> tracing::Span {
         self.span.clone()
     }
 
-    /// The incarnation of the data directory.
+    /// Returns the incarnation (random id) of the data directory.
     pub(crate) fn incarnation(&self) -> Incarnation {
         *lock(&self.incarnation)
     }
 
-    /// Sets the incarnation of the data directory.
+    /// Sets the incarnation (random id) of the data directory.
     pub(crate) fn set_incarnation(&self, incarnation: Incarnation) {
         *lock(&self.incarnation) = incarnation;
     }
 
-    /// Notes that the node belongs to a cluster, from now or from an earlier run.
+    /// Records the cluster that the node belongs to, whether it just became a member or already was one before a
+    /// restart. Only the first call has an effect.
     pub(crate) fn set_cluster(&self, cluster: Cluster) {
         if self.cluster.set(cluster).is_ok() {
             self.bootstrapped.cancel();
         }
     }
 
-    /// The cluster's id; zero if it is not founded.
+    /// Returns the cluster's id, or zero before bootstrap.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.cluster.get().map(|cluster| cluster.id).unwrap_or_default()
     }
 
-    /// The only cluster that the node may ask to admit it.
+    /// Returns the only cluster that the node may send join requests to: its current cluster, or else the one given
+    /// with `--cluster-id`.
     pub(crate) fn required_cluster(&self) -> Option<ClusterId> {
         self.cluster.get().map(|cluster| cluster.id).or(self.wanted_cluster)
     }
 
-    /// Whether it was started with `--peers`, and belongs to no cluster yet.
+    /// Returns whether the node was started with `--peers` and doesn't belong to a cluster yet.
     pub(crate) fn is_listed_without_cluster(&self) -> bool {
         self.has_peer_list && self.cluster.get().is_none()
     }
 
-    /// The cluster, once it is founded.
+    /// Returns the node's cluster, or `None` before bootstrap.
     pub(crate) fn cluster(&self) -> Option<&Cluster> {
         self.cluster.get()
     }

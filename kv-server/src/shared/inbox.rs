@@ -1,11 +1,11 @@
-//! Queue of everything that happens to a node, until its next turn.
+//! The queue of events waiting for the next turn of a node's event loop.
 //!
-//! The tasks of the event loop and the log and checkpoint threads fill it; each turn empties it. The core's inbox
-//! decides on the order and on what is refused, so that the simulator runs the same code. This module adds the lock and
-//! the waiting: of the event loop for input, and of peers' connections for room.
+//! The event loop's tasks, the WAL thread and the checkpoint thread push events, and each turn drains them. Ordering
+//! and admission control are implemented by the core's inbox, so that the simulator runs the same code. This module
+//! adds locking and wakeups: the event loop waits for input, and peer connections wait for capacity.
 //!
-//! The polls of this node's watches wait in a queue of their own, which the limit of watches bounds. All of them may come at
-//! once, and must not take the room of other requests.
+//! Polls from this node's watches have a separate queue, which is bounded by the watch limit. All watches may poll at
+//! the same time, and they must not crowd out other requests.
 
 use std::{
     collections::VecDeque,
@@ -36,33 +36,34 @@ use crate::{
     telemetry::status::Report,
 };
 
-/// Most polls of watches that one turn takes. The others wait for the next.
+/// Maximum number of watch polls processed in one event loop turn. The rest wait for the next turn.
 const TURN_POLLS_MAX: usize = 1_024;
-/// Time limit for the event loop to return a report.
+/// Timeout for the event loop to respond to a status request.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause that an overloaded node asks for.
+/// The retry delay that an overloaded node suggests to clients, in milliseconds.
 const RETRY_MILLIS: u64 = 50;
 
-/// Something that happened.
+/// An event for the node's event loop to process.
 pub(crate) enum Event {
-    /// Input for the core.
+    /// An input that is passed directly to the core.
     Input(Input),
-    /// A request of a client, and when it arrived. Its id is assigned when it is taken out.
+    /// A client request, with its reply destination and arrival time. Its request id is assigned when it is dequeued.
     Request(ReplyTo, Request, Time),
-    /// A request that waited for too long and is refused.
+    /// A client request that was queued for too long and must be rejected.
     Expired(ReplyTo, Request, Time),
-    /// A message of a peer whose handshake was accepted.
+    /// A message from a peer whose handshake was accepted.
     Peer(NodeId, FromPeer),
-    /// The cluster has admitted this node.
+    /// The cluster accepted this node's join request.
     Admitted(Box<Admittance>),
-    /// A member of this cluster has greeted the node, which has none yet.
+    /// A member of the given cluster sent a handshake to this node, which has no cluster yet.
     MemberHandshake(ClusterId),
-    /// A question for the node's status.
+    /// A request for the node's status report.
     Status(oneshot::Sender<Report>),
 }
 
 impl Event {
-    /// Approximate memory. Most messages are small and take little more than the event itself.
+    /// Returns the event's approximate memory usage in bytes. Most messages are small and need little more than the
+    /// event itself.
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.payload_bytes()
     }
@@ -77,31 +78,31 @@ impl Event {
     }
 }
 
-/// The queue.
+/// The thread-safe queue of events waiting for a node's event loop.
 #[derive(Default)]
 pub(crate) struct Inbox {
     queue: Mutex<inbox::Inbox<Event>>,
     polls: Mutex<VecDeque<Box<Poll>>>,
-    /// Notified when an event was added.
+    /// Wakes the event loop when an event is added.
     event_added: Notify,
-    /// Notified when messages of peers were taken out.
+    /// Wakes blocked peer connections when the queue has capacity for peer messages again.
     capacity_freed: Notify,
     is_stopping: AtomicBool,
 }
 
 impl Inbox {
-    /// An empty queue.
+    /// Creates an empty inbox with the given limits.
     pub(crate) fn new(limits: inbox::Limits) -> Self {
         Self { queue: Mutex::new(inbox::Inbox::new(limits)), ..Self::default() }
     }
 
-    /// Adds an event of the node itself, or a rare one. It is never refused.
+    /// Enqueues an internal or infrequent event. These events bypass the limits and are never rejected.
     pub(crate) fn push(&self, event: Event) {
         lock(&self.queue).push(event);
         self.event_added.notify_one();
     }
 
-    /// Adds all requests, or none of them.
+    /// Enqueues either all of the requests or none of them.
     ///
     /// # Errors
     /// Returns the requests if the queue is full.
@@ -124,7 +125,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Adds a request and waits for its result. If the caller stops waiting, the request runs nevertheless.
+    /// Enqueues a request and waits for its result. Dropping the future does not cancel the request.
     pub(crate) async fn call(&self, request: Request) -> Result<Answer, Error> {
         let (answer, answered) = oneshot::channel();
         if self.push_requests(vec![(ReplyTo::Call(answer), request)]).is_err() {
@@ -135,10 +136,10 @@ impl Inbox {
             .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
     }
 
-    /// Asks the event loop for the node's status.
+    /// Requests a status report from the event loop.
     ///
     /// # Errors
-    /// If it does not answer within two seconds.
+    /// Fails if the event loop doesn't respond within two seconds.
     pub(crate) async fn report(&self, stop: &StopSignal) -> Result<Report, Error> {
         let (asked, answered) = oneshot::channel();
         self.push(Event::Status(asked));
@@ -149,13 +150,13 @@ impl Inbox {
         }
     }
 
-    /// Adds the poll of a watch. It is never refused.
+    /// Enqueues a poll for a watch. Polls are never rejected.
     pub(crate) fn poll(&self, poll: Box<Poll>) {
         lock(&self.polls).push_back(poll);
         self.event_added.notify_one();
     }
 
-    /// Adds messages of a peer in their order, and waits for room.
+    /// Enqueues a peer's messages in order, waiting for capacity whenever the queue is full.
     pub(crate) async fn push_peer(&self, from: NodeId, messages: Vec<FromPeer>) {
         let mut messages = messages.into_iter().peekable();
         while messages.peek().is_some() {
@@ -176,17 +177,18 @@ impl Inbox {
         }
     }
 
-    /// Notes that events are left for another turn.
+    /// Wakes the event loop again because events are left over for another turn.
     pub(crate) fn notify_remaining(&self) {
         self.event_added.notify_one();
     }
 
-    /// Waits until there may be events.
+    /// Waits until events may be available. Spurious wakeups are possible.
     pub(crate) async fn wait_for_events(&self) {
         self.event_added.notified().await;
     }
 
-    /// Takes out the events of one turn, and those that waited for too long. True if none are left.
+    /// Moves the events for one event loop turn into `into`, along with any requests that expired in the queue. Returns
+    /// whether the inbox is now empty.
     pub(crate) fn take(&self, now: Time, into: &mut Vec<Event>) -> bool {
         let mut late = Vec::new();
         let mut queue = lock(&self.queue);
@@ -209,18 +211,18 @@ impl Inbox {
         is_empty && polls.is_empty()
     }
 
-    /// Number of waiting events.
+    /// Returns the number of queued events, including watch polls.
     pub(crate) fn len(&self) -> usize {
         lock(&self.queue).len() + lock(&self.polls).len()
     }
 
-    /// Has the core hand its leaderships over, because the node stops.
+    /// Marks the node as shutting down, and makes the core transfer its leaderships to other nodes.
     pub(crate) fn transfer_leadership(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.push(Event::Input(Input::PrepareToStop));
     }
 
-    /// The error for a request that finds the queue full.
+    /// Returns the error for a request that is rejected because the queue is full.
     pub(crate) fn overloaded(&self) -> Error {
         self.for_caller(Error::overloaded(
             "the node has too many requests waiting; ask again a little later",
@@ -228,8 +230,9 @@ impl Inbox {
         ))
     }
 
-    /// The error for a request that has waited for too long, and had so much time when it came. The last retry before a
-    /// deadline has almost none, and must not report an outage as an overload.
+    /// Returns the error for a request that expired in the queue. `had_micros` is the time that was left until its
+    /// deadline when it arrived. A client's last retry arrives with almost no time left, so it gets a timeout error, to
+    /// avoid reporting an outage as overload.
     pub(crate) fn expired_error(&self, had_micros: u64) -> Error {
         if had_micros < RETRY_MILLIS * 1_000 {
             return Error::not_applied(ErrorKind::Timeout, "the deadline passed before the node began the request");
@@ -237,7 +240,8 @@ impl Inbox {
         self.overloaded()
     }
 
-    /// An error as its caller is to get it. "Overloaded" would make it wait for a node that stops, and ask there again.
+    /// Converts an error into the form to return to the client. During shutdown, an overload error is replaced by a
+    /// shutdown error, because the client would otherwise back off and retry on the same node.
     pub(crate) fn for_caller(&self, error: Error) -> Error {
         match error.kind() {
             ErrorKind::Overloaded if self.is_stopping.load(Ordering::Relaxed) => {

@@ -1,4 +1,4 @@
-//! Whether the node is ready, and how far its shutdown has come.
+//! Tracks the node's readiness and the progress of its shutdown.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::support::{clock, stop::StopSignal};
 
-/// The phases of a node between its start and its end. [`StopSignal`] decides that it ends.
+/// A node's readiness and shutdown phase. The decision to stop is made by [`StopSignal`].
 pub(crate) struct Lifecycle {
     stop: Arc<StopSignal>,
     is_stop_announced: AtomicBool,
@@ -22,9 +22,10 @@ pub(crate) struct Lifecycle {
     started: Time,
     unready: watch::Sender<Option<String>>,
     is_idle: watch::Sender<bool>,
-    /// Cancelled when the port for clients closes. Accepted requests are still answered.
+    /// Cancelled when the client port closes. Requests that were already accepted still get responses.
     pub(crate) closing: CancellationToken,
-    /// Cancelled when that is done and this node needs its peers no longer. The ports for peers and HTTP close then.
+    /// Cancelled in the last phase of shutdown, once client requests have finished and the node no longer needs its
+    /// peers. The peer and HTTP ports then close.
     pub(crate) closing_last: CancellationToken,
 }
 
@@ -44,37 +45,38 @@ impl Lifecycle {
         }
     }
 
-    /// Time since the node started.
+    /// Returns the time since the node started, in microseconds.
     pub(crate) fn uptime_micros(&self) -> u64 {
         clock::now().micros_since(self.started)
     }
 
-    /// Whether the node serves requests.
+    /// Returns whether the node is ready to serve requests.
     pub(crate) fn is_ready(&self) -> bool {
         self.unready.borrow().is_none()
     }
 
-    /// Why the node is not ready; `None` if it is.
+    /// Returns the reason the node is not ready, or `None` if it is ready.
     pub(crate) fn unready(&self) -> Option<String> {
         self.unready.borrow().clone()
     }
 
-    /// Lets the host be ready without this member, until that is ready itself.
+    /// Excludes this node from its process's readiness check until the node first becomes ready.
     pub(crate) fn exempt_from_readiness(&self) {
         self.is_exempt_from_readiness.store(true, Ordering::Relaxed);
     }
 
-    /// Why the member keeps its host unready.
+    /// Returns the reason this node keeps its process from being ready, or `None` if the node is ready or exempt.
     pub(crate) fn unready_for_host(&self) -> Option<String> {
         self.unready().filter(|_| !self.is_exempt_from_readiness.load(Ordering::Relaxed))
     }
 
-    /// Follows that reason.
+    /// Subscribes to changes in readiness. The value is the reason the node is not ready, or `None` if it is ready.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<String>> {
         self.unready.subscribe()
     }
 
-    /// Sets why the node is not ready. After a request to stop, that is always the reason.
+    /// Sets the reason the node is not ready, or marks it ready if `reason` is `None`. Once a shutdown was requested or
+    /// announced, the reason is always that the node is stopping.
     pub(crate) fn set_unready(&self, reason: Option<String>) {
         self.is_exempt_from_readiness.fetch_and(reason.is_some(), Ordering::Relaxed);
         let stops = self.is_stop_announced.load(Ordering::Relaxed) || self.stop.ending().is_some();
@@ -86,29 +88,30 @@ impl Lifecycle {
         });
     }
 
-    /// Makes the node unready ahead of that request.
+    /// Permanently marks the node as not ready, ahead of the actual shutdown request.
     pub(crate) fn announce_stop(&self) {
         self.is_stop_announced.store(true, Ordering::Relaxed);
         self.set_unready(None);
     }
 
-    /// The error for a request before the cluster is founded.
+    /// Returns the error for a request that arrives before the cluster is bootstrapped.
     pub(crate) fn not_bootstrapped(&self) -> Error {
         let reason = self.unready().unwrap_or_else(|| STARTING.to_owned());
         Error::not_applied(ErrorKind::NoQuorum, reason).with(|detail| detail.retry_after_ms = Some(200))
     }
 
-    /// Notes at each tick whether the node may stop: it leads nothing that another node could take over, and no write
-    /// waits for its commit.
+    /// Records whether the node can stop without disruption: it leads no shard that another node could take over, and
+    /// no write is waiting to commit. Called on every tick.
     pub(crate) fn set_idle(&self, is_idle: bool) {
         self.is_idle.send_replace(is_idle);
     }
 
-    /// Waits until a later tick says that the node may stop. The last one may be from before the transfer of leaderships.
+    /// Waits until a future tick reports that the node can stop. The current value is discarded, because it may predate
+    /// the leadership transfers.
     pub(crate) async fn until_idle(&self) {
         self.set_idle(false);
         let mut idle = self.is_idle.subscribe();
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = idle.wait_for(|is_idle| *is_idle).await;
     }
 }

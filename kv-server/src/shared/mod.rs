@@ -1,6 +1,7 @@
-//! State that the tasks and threads of one node share. Nothing here is global, since a process may run several nodes.
+//! State shared by the tasks and threads of one node. Nothing here is global, because a process may run several nodes.
 //!
-//! [`Shared`] only holds the parts; each part has its own fields and methods. Code that needs one or two parts takes those.
+//! [`Shared`] is only a container: each component has its own fields and methods. Code that needs just one or two
+//! components takes those as arguments.
 
 pub(crate) mod clients;
 pub(crate) mod host;
@@ -31,51 +32,52 @@ use crate::{
     telemetry::{metrics::Metrics, vitals::Vitals},
 };
 
-/// The parts of a node that its tasks and threads share.
+/// The components of a node that are shared by its tasks and threads.
 pub(crate) struct Shared {
-    /// The node's identity.
+    /// The node's id, incarnation and cluster.
     pub(crate) identity: NodeIdentity,
-    /// The other members of its process.
+    /// The node's slot in its process, which gives access to the other nodes in the process.
     pub(crate) host: HostSlot<Self>,
-    /// Decides when and why it ends.
+    /// Signals that the node must stop, and records the reason.
     pub(crate) stop: Arc<StopSignal>,
-    /// Whether it is ready or closing.
+    /// The node's readiness and shutdown phase.
     pub(crate) lifecycle: Arc<Lifecycle>,
-    /// Events that wait for the next turn.
+    /// The queue of events waiting for the next event loop turn.
     pub(crate) inbox: Arc<Inbox>,
-    /// The map, addresses and leaders.
+    /// The node's view of the cluster: the shard map, peer addresses and shard leaders.
     pub(crate) view: Arc<ClusterView>,
-    /// The values that the cluster has for its settings.
+    /// The current values of the cluster-wide settings.
     pub(crate) settings: watch::Sender<ClusterSettings>,
-    /// Its relations with its peers.
+    /// State about the node's peers that persists across connections.
     pub(crate) peering: Peering,
-    /// Opens connections to them.
+    /// Opens connections to peers.
     pub(crate) dialer: Arc<Dialer>,
-    /// The state that the node holds for its clients.
+    /// Node-wide state for clients, such as their streams and watches.
     pub(crate) clients: Clients,
-    /// Certificates, users and the audit log.
+    /// The node's TLS certificates, user table and audit log.
     pub(crate) security: Security,
-    /// The small files of its data directory.
+    /// Writes the small metadata files in the data directory, such as the shard map and the user table.
     pub(crate) files: SmallFiles,
-    /// The files that other programs have destroyed there.
+    /// Tracks files in the data directory that other programs destroyed.
     pub(crate) guard: Arc<FileGuard>,
-    /// Memory limits.
+    /// The node's memory budget and the limits derived from it.
     pub(crate) memory: MemoryBudget,
-    /// The limits that the next start must know; `None` until the node has begun.
+    /// The limits of this run that are persisted for the next start, or `None` until the node has begun running.
     pub(crate) limits: watch::Sender<Option<RunLimits>>,
-    /// Metrics.
+    /// The node's metrics, as exported on its HTTP port.
     pub(crate) metrics: Arc<Metrics>,
-    /// Its recent past.
+    /// The node's recent statistics, for the doctor and the web UI.
     pub(crate) vitals: Arc<Vitals>,
-    /// With `--traces`: their exporter.
+    /// The trace exporter, if `--traces` is set.
     #[cfg(feature = "traces")]
     pub(crate) traces: std::sync::OnceLock<Arc<crate::telemetry::traces::Traces>>,
-    /// Injected faults.
+    /// Fault injection hooks for tests.
     pub(crate) faults: Faults,
 }
 
 impl Shared {
-    /// State of a node that is not founded yet. It has no id yet if it is to join a cluster.
+    /// Creates the shared state of a node that has no cluster yet. `node` is `None` if the node will get its id by
+    /// joining a cluster.
     pub(crate) fn new(
         config: &Config,
         root: DataPath,
@@ -115,12 +117,14 @@ impl Shared {
         }))
     }
 
-    /// The further members of its host that were not removed. One that waits to join has the id 0.
+    /// Iterates over the nodes in this process other than the first, skipping those that were removed from the cluster.
+    /// A node that is still waiting to join has id 0.
     pub(crate) fn extra_members(&self) -> impl Iterator<Item = Arc<Self>> {
         self.host.started().skip(1).filter(|member| !member.stop.is_retired())
     }
 
-    /// Why this first member or a further one is not ready; `None` if all are.
+    /// Returns the reason some node in this process is not ready, or `None` if all are ready. Must be called on the
+    /// process's first node.
     pub(crate) fn host_unready(&self) -> Option<String> {
         let of_further = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready_for_host()?) {
             (NodeId(0), reason) => Some(format!("a new member: {reason}")),
@@ -130,17 +134,18 @@ impl Shared {
         self.lifecycle.unready().or_else(starts).or_else(|| self.extra_members().find_map(of_further))
     }
 
-    /// Whether a node runs in this process. Connections to it say nothing about the network.
+    /// Returns whether `node` runs in this process. Connections to such a node say nothing about the health of the
+    /// network.
     pub(crate) fn is_on_host(&self, node: NodeId) -> bool {
         self.host.started().any(|member| member.identity.node() == node)
     }
 
-    /// Whether a peer on another host answers on its main connection.
+    /// Returns whether this node has a live main connection to a peer in another process.
     pub(crate) fn reaches_another_host(&self) -> bool {
         self.peering.starts.connected_peers().into_iter().any(|peer| !self.is_on_host(peer))
     }
 
-    /// Spawns a task that the node can't run without. If it panics, the node stops.
+    /// Spawns a critical task. If the task panics, the node stops.
     pub(crate) fn spawn<Task>(self: &Arc<Self>, what: &'static str, task: impl FnOnce(Arc<Self>) -> Task)
     where
         Task: Future<Output = ()> + Send + 'static,
@@ -148,7 +153,8 @@ impl Shared {
         self.spawn_boxed(what, Box::pin(task(Arc::clone(self))));
     }
 
-    /// It is not generic, so that tokio's code for a task is compiled once.
+    /// Spawns a boxed critical task. This is the non-generic part of `spawn`, so that tokio's task code is only
+    /// compiled once.
     fn spawn_boxed(&self, what: &'static str, task: BoxFuture<'static, ()>) {
         let stop = Arc::clone(&self.stop);
         tokio::spawn(async move {

@@ -1,7 +1,8 @@
-//! Stores the limits of a run that the next start must know: the memory budget, and the room kept on the disk.
+//! Persists the limits that the next start of the node needs to know: the memory budget and the reserved disk headroom.
 //!
-//! The file `limits` is one line of numbers: the format, the budget, and the fields of [`SavedHeadroom`]. No data depend on it.
-//! Older releases neither read nor write it, and a node without a readable one starts as they do.
+//! The `limits` file is a single line of numbers: the format version, the memory budget, and the fields of
+//! [`SavedHeadroom`]. No data depends on it. Older releases neither read nor write it, and a node without a readable
+//! file starts the same way they do.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use crate::disk::LIMITS_PATH;
 
 const FORMAT: u64 = 1;
 const FILE_BYTES_MAX: usize = 256;
-/// Pause before a failed write is repeated.
+/// Delay before retrying a failed write of the limits file.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The content of the file.
+/// The memory budget and disk headroom of a run of the node, as stored in the `limits` file for the next start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunLimits {
     pub(crate) budget_bytes: usize,
@@ -27,13 +28,14 @@ pub(crate) struct RunLimits {
 }
 
 impl RunLimits {
-    /// The limits of the last run in this data directory, if they are known.
+    /// Loads the limits of the previous run from the data directory. Returns `None` if the file is missing or
+    /// unreadable.
     pub(crate) fn load(files: &mut impl FileDisk) -> Option<Self> {
         let bytes = files.read(LIMITS_PATH, 0, FILE_BYTES_MAX).ok()?;
         Self::decode(std::str::from_utf8(&bytes).ok()?)
     }
 
-    /// Writes each change for as long as the node runs.
+    /// Writes the limits to disk whenever they change, retrying on failure. Runs for the lifetime of the node.
     pub(crate) async fn persist_changes(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
         let mut stored = None;
         while let Ok(Some(limits)) = changes.wait_for(|limits| *limits != stored).await.map(|limits| *limits) {

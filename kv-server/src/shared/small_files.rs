@@ -1,4 +1,5 @@
-//! Writes and guards the small files of the data directory while the node runs: the starts, the map and the users.
+//! Writes and guards the small metadata files in the data directory while the node runs, such as the start history, the
+//! shard map and the user table.
 
 use std::{
     fmt,
@@ -13,7 +14,8 @@ use crate::{
     support::locks::lock,
 };
 
-/// The data directory, from the node's start until its end. Clones share it, and write one after the other.
+/// A handle for writing the small metadata files in the data directory, valid until the node stops. Clones share the
+/// same state, and their writes are serialized.
 #[derive(Clone)]
 pub(crate) struct SmallFiles {
     guard: Arc<FileGuard>,
@@ -31,13 +33,13 @@ impl SmallFiles {
         Ok(Self { guard: Arc::clone(guard), open: Arc::new(Mutex::new(Some(GuardedFiles::small(guard)?))) })
     }
 
-    /// The files, for the writes of a node that starts.
+    /// Returns direct access to the files, for synchronous writes during startup.
     pub(crate) fn at_start(&self) -> GuardedFiles {
         lock(&self.open).clone().expect("only a node that has begun closes them")
     }
 
-    /// Waits for a running write and allows no more, since another process may use the directory after that. Returns the
-    /// directory if it was open.
+    /// Waits for any write in progress and prevents further writes, because another process may take over the data
+    /// directory afterwards. Returns the files, or `None` if they were already closed.
     pub(super) fn close(&self) -> Option<GuardedFiles> {
         let files = lock(&self.open).take()?;
         if self.guard.needs_final_check() {
@@ -47,7 +49,7 @@ impl SmallFiles {
         Some(files)
     }
 
-    /// Writes lost files back for as long as the node runs.
+    /// Periodically checks for lost metadata files and restores them. Runs for the lifetime of the node.
     pub(crate) async fn check_periodically(self) {
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -63,8 +65,8 @@ impl SmallFiles {
         }
     }
 
-    /// Writes a file on a thread that may wait for the disk. False if the disk has no room, the directory is
-    /// gone for now, or the node is ending.
+    /// Runs `write` on a blocking thread. Returns `false` if the disk is full, the directory is temporarily missing, or
+    /// the node is stopping.
     pub(super) async fn write(
         &self,
         write: impl FnOnce(&mut GuardedFiles) -> Result<(), DiskError> + Send + 'static,
@@ -77,7 +79,7 @@ impl SmallFiles {
                 written => written.map(|()| true),
             }
         });
-        // The task is cancelled only when the runtime ends, and with it the node.
+        // The task is only cancelled when the runtime shuts down, which means that the node is stopping.
         written.await.unwrap_or(Ok(false))
     }
 }

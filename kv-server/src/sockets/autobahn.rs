@@ -1,4 +1,5 @@
-//! An echo server for the Autobahn suite, on the listener, the upgrade and the frames of the socket server.
+//! An echo server for the Autobahn WebSocket test suite, built on the socket server's listener, upgrade and framing
+//! code.
 
 use std::{env, process::Command};
 
@@ -13,7 +14,7 @@ use super::{
     upgrade::{Origins, upgrade},
 };
 
-/// The suite's longest message.
+/// Size of the largest message that the Autobahn suite sends, in bytes.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 async fn echo(stream: TcpStream) {

@@ -1,4 +1,5 @@
-//! The one HTTP request of a connection: a GET without a body. Callers limit its time.
+//! Reads and responds to the single HTTP request of a connection, which must be a GET without a body. Callers must
+//! apply a timeout.
 
 use std::{io, time::Duration};
 
@@ -13,7 +14,7 @@ use super::session::connection::Io;
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 128;
 const READ_BYTES: usize = 1024;
-/// Time for a caller to close its side after a response.
+/// How long to wait for the client to close its side of the connection after a response.
 const LINGER: Duration = Duration::from_secs(1);
 
 const MALFORMED: Refusal = Refusal(StatusCode::BAD_REQUEST, "this is no HTTP request; check ws:// against wss://");
@@ -22,21 +23,22 @@ const TOO_LARGE: Refusal = Refusal(
     "a request has at most 16 KiB and 128 headers; send fewer cookies",
 );
 
-/// The status and the reason with which a request is refused.
+/// The HTTP status code and message with which a request is rejected.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Refusal(pub(super) StatusCode, pub(super) &'static str);
 
 pub(super) struct Request {
-    /// The path, without the query.
+    /// The request path, without the query string.
     pub(super) path: String,
     pub(super) is_http_1_1: bool,
     headers: Vec<(String, String)>,
-    /// Bytes that were read beyond the request.
+    /// Bytes that were read past the end of the HTTP request.
     pub(super) rest: Vec<u8>,
 }
 
 impl Request {
-    /// Reads a request. The outer error means that the caller is gone.
+    /// Reads and parses an HTTP request. The outer error means that the connection failed or closed, and the inner
+    /// error that the request is rejected.
     pub(super) async fn read(io: &mut dyn Io) -> io::Result<Result<Self, Refusal>> {
         let mut head = Vec::new();
         while head.len() < HEAD_BYTES_MAX {
@@ -47,7 +49,8 @@ impl Request {
                 read => head.truncate(known + read),
             }
 
-            // The request is parsed only once, or one that comes byte by byte would take quadratic time.
+            // Only parse once the request is complete. Otherwise a request that arrives byte by byte would take
+            // quadratic time.
             let mut latest = head[known.saturating_sub(2)..].windows(3);
             let is_complete = latest.any(|bytes| bytes == b"\n\r\n" || bytes.ends_with(b"\n\n"));
             let is_binary = !head[0].is_ascii_alphabetic();
@@ -85,19 +88,19 @@ impl Request {
         Ok(request)
     }
 
-    /// The values of all headers with this name.
+    /// Returns the values of all headers named `wanted`, ignoring case.
     pub(super) fn values(&self, wanted: &str) -> Vec<&str> {
         let named = self.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
         named.map(|(_, value)| value.as_str()).collect()
     }
 
-    /// The items of a header whose value is a list.
+    /// Returns the items of all comma-separated headers named `name`.
     pub(super) fn items(&self, name: &str) -> Vec<&str> {
         self.values(name).into_iter().flat_map(|value| value.split(',')).map(str::trim).collect()
     }
 }
 
-/// Sends a response in plain text, and ends the connection.
+/// Sends a plain text HTTP response and closes the connection.
 pub(super) async fn respond(io: &mut dyn Io, status: StatusCode, text: &str) -> io::Result<()> {
     let advice = match status {
         StatusCode::METHOD_NOT_ALLOWED => "Allow: GET\r\n",
@@ -113,7 +116,7 @@ pub(super) async fn respond(io: &mut dyn Io, status: StatusCode, text: &str) -> 
     io.write_all(response.as_bytes()).await?;
     io.shutdown().await?;
 
-    // To close with unread input would reset the connection, and the caller could lose the response.
+    // Closing with unread input would reset the connection, and the client could lose the response.
     let mut unread = io.take(4 * HEAD_BYTES_MAX as u64);
     timeout(LINGER, tokio::io::copy(&mut unread, &mut tokio::io::sink())).await??;
     Ok(())

@@ -1,8 +1,9 @@
-//! Finds the cluster again through the configured addresses, if no node that this one knows answers any more.
+//! Rediscovers the cluster through the configured addresses when none of the node's known peers responds.
 //!
-//! While a node was away, all others may have moved or been replaced. Then the map in its data directory leads nowhere,
-//! and only a person knows better: the addresses in `--join` and `--cluster`. The node asks there as a new one would.
-//! The cluster knows its incarnation, so it admits nobody, and answers with the newest map.
+//! While a node was offline, all the other nodes may have moved or been replaced. The shard map in its data directory
+//! is then useless, and the only remaining hint comes from the operator: the addresses in `--join` and `--cluster`. The
+//! node sends a join request there, as a new node would. The cluster recognizes the node's incarnation, so it doesn't
+//! add a member and just responds with the latest map.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,12 +25,14 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// Pause between two looks at whether any peer answers. A node that finds none at two looks in a row asks.
+/// Interval between checks for a reachable peer. The node contacts a configured address after two consecutive checks
+/// find none.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long one address may take to answer.
+/// Timeout for a join request to one configured address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks for the cluster for as long as the node runs. `own` is this node's request, without an incarnation.
+/// Fetches the shard map from one of `contacts` whenever no known peer is reachable. Runs for the lifetime of the node.
+/// `own` is this node's join request, with the incarnation left unset.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
     if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
         return;
@@ -50,7 +53,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             continue;
         };
 
-        // The node asks only after two looks in a row have found no peer, so that a short gap costs no call.
+        // Wait for two consecutive checks without a peer, so that a brief outage doesn't trigger a request.
         if !std::mem::replace(&mut was_lost, true) {
             continue;
         }
@@ -59,12 +62,13 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {
                     tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");
-                    // The operator has configured this address, so the core may trust the map like one from the meta shard.
+                    // The operator configured this address, so the core can trust the map as if it came from the meta
+                    // shard.
                     let message = PeerMessage::MapTell(map);
                     shared.inbox.push(Event::Input(Input::Peer { from: trusted, message }));
                 }
             }
-            // The cluster knows this data directory, and has removed its node.
+            // The cluster recognizes this data directory, and its node was removed.
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 return shared.stop.retire(Failure::new(Trouble::DataDirectory, error.message()));
             }
@@ -73,8 +77,8 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
     }
 }
 
-/// If there are peers and none answers: a node with a replica of the meta shard. A link that was cut on request is no
-/// reason to look for others.
+/// Returns a node on another host with a meta shard replica if this node can't reach any other host, and `None`
+/// otherwise. A deliberately cut link doesn't count as isolation.
 fn meta_node_if_isolated(shared: &Shared) -> Option<NodeId> {
     let map = shared.view.known_map().ok()?;
     let own = shared.identity.node();

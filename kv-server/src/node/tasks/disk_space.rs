@@ -1,4 +1,4 @@
-//! Watches the free space of the disk.
+//! Monitors free disk space.
 
 use std::{io, time::Duration};
 
@@ -17,17 +17,19 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Bounds of the time between two checks.
+/// Minimum interval between two checks of free disk space.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// A node that writes 1 GiB a second uses at most a quarter of the free space between two checks.
+/// Bytes of free space that add one millisecond to the check interval. At this ratio, a node that writes 1 GiB/s uses
+/// at most a quarter of the free space between two checks.
 const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
-/// A disk with fewer free inodes counts as full. The rest is for the files of the writes that were accepted.
+/// A disk with fewer free inodes than this is treated as full. The remaining inodes are for the files that already
+/// accepted writes will need.
 const FREE_INODES_MIN: u64 = 64;
 
-/// The result of one check.
+/// A timestamped measurement of free disk space.
 #[derive(Clone, Copy)]
 struct FreeSpaceSample {
     free_bytes: u64,
@@ -35,21 +37,22 @@ struct FreeSpaceSample {
 }
 
 impl FreeSpaceSample {
-    /// A loss of space is reported at once, but a gain only a second after the last report. Otherwise a node near its
-    /// threshold would stop and resume puts at every check, and log that each time.
+    /// Returns whether this sample should be reported, given the `last` reported sample. A drop in free space is
+    /// reported immediately, but an increase only one second after the last report. Otherwise a node near its threshold
+    /// would stop and resume puts on every check, and log each transition.
     fn is_due_after(self, last: Self) -> bool {
         self.free_bytes < last.free_bytes || self.at >= last.at + INTERVAL_MAX
     }
 }
 
-/// Reports the free space on the disk of the data directory to the node.
+/// Periodically measures the free space on the data directory's disk and reports it to the core.
 pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
-    // A failure is logged only the first time in a row.
+    // Only the first of several consecutive failures is logged.
     let mut is_told = true;
     let mut last_report: Option<FreeSpaceSample> = None;
     let mut lacked_inodes = false;
 
-    // The node must not take its first write before it knows its room, so the loop waits for this one check.
+    // The node must know its free space before it accepts its first write, so the first check blocks the event loop.
     let mut measured = data.disk_space();
     loop {
         match measured {
@@ -87,18 +90,20 @@ pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics
     }
 }
 
-/// Asks the file system on another thread. One on the network may take seconds, which would stop the event loop.
+/// Queries the file system's free space on a blocking thread. A network file system can take seconds to respond, which
+/// would stall the event loop.
 async fn measure(data: DataPath) -> io::Result<StatVfs> {
     spawn_blocking(move || data.disk_space()).await?
 }
 
-/// File systems without a fixed number of inodes, such as Btrfs, report a total of 0.
+/// Returns whether the disk is about to run out of inodes. File systems without a fixed inode count, such as Btrfs,
+/// report a `total` of 0 and never run out.
 fn is_low_on_inodes(total: u64, free: u64) -> bool {
     total > 0 && free < FREE_INODES_MIN
 }
 
-/// The time until the next check. It shrinks with the free space, or fast writers would use up the whole reserve
-/// before the node refuses them, and the node would stop.
+/// Returns the delay until the next free space check. The delay shrinks as the disk fills. Otherwise fast writers could
+/// use up the whole reserve before the node starts rejecting writes, which would stop the node.
 fn interval(free_bytes: u64) -> Duration {
     Duration::from_millis(free_bytes / FREE_BYTES_PER_MILLISECOND).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }

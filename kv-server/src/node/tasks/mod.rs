@@ -1,4 +1,4 @@
-//! Tasks that run beside the event loop for as long as the node does.
+//! Background tasks that run alongside the event loop for the lifetime of the node.
 
 pub(crate) mod contact_list;
 pub(crate) mod disk_space;

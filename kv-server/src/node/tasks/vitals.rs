@@ -1,4 +1,4 @@
-//! Takes the readings for the node's vitals.
+//! Samples the node's vitals: the recent statistics used by the doctor and the web UI.
 
 use std::{
     sync::Arc,
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::shared::Shared;
 
-/// Reads the metrics once a second.
+/// Samples the node's metrics into its recent statistics once per second.
 pub(crate) async fn sample_rates(shared: Arc<Shared>) {
     loop {
         shared.vitals.record_second(&shared.metrics, Instant::now());
@@ -17,11 +17,11 @@ pub(crate) async fn sample_rates(shared: Arc<Shared>) {
     }
 }
 
-/// Reads the sizes of the replicas once in each of the core's minutes.
+/// Samples the sizes of the node's replicas once per `minute`, which is the core's configured length of a minute.
 pub(crate) async fn sample_sizes(shared: Arc<Shared>, minute: Duration) {
     loop {
         sleep(minute).await;
-        // A node that catches up grows faster than its cluster.
+        // Skip samples while the node is not ready: a node that is catching up grows faster than its cluster.
         let report = shared.inbox.report(&shared.stop).await.ok().filter(|report| report.ready);
         if let Some((report, map)) = report.zip(shared.view.map()) {
             shared.vitals.record_sizes(report.shards(), map.map(), Instant::now());

@@ -1,13 +1,13 @@
-//! Channel for jobs from the event loop to the checkpoint thread.
+//! The channel that carries jobs from the event loop to the checkpoint thread.
 //!
-//! A replica requests most jobs one at a time, since it waits for the result. There are two exceptions. A table to be
-//! freed follows a result. A scrub slice is requested every second, whether or not the last one is done. While a disk
-//! hangs, one scrub slice waits here and further ones are dropped. Each slice belongs to the next replica in turn, so a
-//! replica that is left out is checked in a later round.
+//! A replica submits most jobs one at a time, because it waits for each result. There are two exceptions. A job that
+//! frees a table is submitted after a result arrives. A scrub slice is requested every second, whether or not the
+//! previous slice finished. If the disk hangs, one scrub slice stays queued and later ones are dropped. Slices go to
+//! the replicas round-robin, so a skipped replica is scrubbed in a later round.
 //!
-//! The pins of snapshots are dropped by jobs that nothing waits for. Each pin is in one such job.
+//! Snapshot pins are released by jobs that nothing waits for. Each pin appears in only one of those jobs.
 //!
-//! *Not counted here*: the job that the thread is working on. It, too, holds at most one scrub slice.
+//! These bounds exclude the job that the thread is currently running, which also holds at most one scrub slice.
 
 use std::{
     sync::{
@@ -20,19 +20,19 @@ use std::{
 
 use kv_core::checkpoint::job::CheckpointJob;
 
-/// The sending half, for the event loop.
+/// The sending half of the checkpoint job channel, held by the event loop.
 pub(crate) struct JobSender {
     jobs: Sender<CheckpointJob>,
     is_scrub_queued: Arc<AtomicBool>,
 }
 
-/// The receiving half, for the checkpoint thread.
+/// The receiving half of the checkpoint job channel, held by the checkpoint thread.
 pub(crate) struct JobReceiver {
     jobs: Receiver<CheckpointJob>,
     is_scrub_queued: Arc<AtomicBool>,
 }
 
-/// Creates both halves.
+/// Creates a channel for checkpoint jobs.
 pub(crate) fn channel() -> (JobSender, JobReceiver) {
     let (sender, receiver) = mpsc::channel();
     let is_scrub_queued = Arc::new(AtomicBool::new(false));
@@ -43,10 +43,10 @@ pub(crate) fn channel() -> (JobSender, JobReceiver) {
 }
 
 impl JobSender {
-    /// Sends a job. A scrub slice is dropped if another one is waiting.
+    /// Sends a job to the checkpoint thread. A scrub job is silently dropped if another scrub job is already queued.
     ///
     /// # Errors
-    /// If the receiver is gone.
+    /// Fails if the receiver was dropped.
     pub(crate) fn send(&self, job: CheckpointJob) -> Result<(), SendError<()>> {
         let is_one_too_many = is_scrub(&job) && self.is_scrub_queued.swap(true, Ordering::Relaxed);
         if is_one_too_many { Ok(()) } else { self.jobs.send(job).map_err(|_| SendError(())) }
@@ -54,18 +54,18 @@ impl JobSender {
 }
 
 impl JobReceiver {
-    /// Waits so long for the next job.
+    /// Waits up to `time` for the next job.
     ///
     /// # Errors
-    /// If none comes, or the sender is gone and no jobs are left.
+    /// Fails on timeout, or if the sender was dropped and the queue is empty.
     pub(crate) fn recv_timeout(&self, time: Duration) -> Result<CheckpointJob, RecvTimeoutError> {
         self.jobs.recv_timeout(time).inspect(|job| self.mark_dequeued(job))
     }
 
-    /// Returns the next job without waiting.
+    /// Returns the next job without blocking.
     ///
     /// # Errors
-    /// If there is none, or the sender is gone as well.
+    /// Fails if the queue is empty. The error says whether the sender was also dropped.
     pub(crate) fn try_recv(&self) -> Result<CheckpointJob, TryRecvError> {
         self.jobs.try_recv().inspect(|job| self.mark_dequeued(job))
     }

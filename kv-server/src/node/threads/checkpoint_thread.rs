@@ -1,6 +1,6 @@
-//! The thread that writes checkpoints, maintains the key index, and reads and writes the files of snapshots.
+//! The thread that writes checkpoints, maintains the key index, and reads and writes snapshot files.
 //!
-//! It works in small steps, so that a new job waits for at most one step or [pause](super::throttle).
+//! It works in small steps, so that a new job waits for at most one step or one [throttling pause](super::throttle).
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -31,16 +31,17 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The disks of the thread, and how it writes them.
+/// The storage that the checkpoint thread works on, and its compression setting.
 pub(crate) struct Disks {
     pub(crate) files: GuardedFiles,
     pub(crate) guard: Arc<FileGuard>,
     pub(crate) index: KeyIndex,
-    /// Whether new files are compressed.
+    /// Whether new checkpoint files are compressed.
     pub(crate) compresses: bool,
 }
 
-/// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
+/// Starts the checkpoint thread. The thread exits when the job sender is dropped, or after its current step if the node
+/// is killed.
 pub(crate) fn start(
     disks: Disks,
     jobs: JobReceiver,
@@ -98,12 +99,14 @@ fn run(
             files.check();
             checked = Instant::now();
         }
-        // The worker must know of a destroyed file before its next step, which could confirm that checkpoint.
+        // Report destroyed files to the worker before its next step, which could otherwise confirm the affected
+        // checkpoint.
         for event in files.take_destroyed().iter().filter_map(|path| worker.file_lost(path)) {
             inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
         }
 
-        // An idle worker waits for a job. A busy one only takes those that have come, and goes on with its steps.
+        // An idle worker blocks until a job arrives. A busy worker only picks up queued jobs and continues with its
+        // next step.
         if worker.is_idle() {
             match jobs.recv_timeout(CHECK_INTERVAL) {
                 Ok(job) => worker.submit(job),
@@ -119,7 +122,7 @@ fn run(
             }
         }
 
-        // A pause ends the round, so that the worker sees jobs that arrive meanwhile before its next step.
+        // Restart the loop after a pause, so that jobs that arrived in the meantime are submitted before the next step.
         let can_wait = worker.can_wait();
         let began = Instant::now();
         if can_wait && let Some(pause) = throttle.take() {

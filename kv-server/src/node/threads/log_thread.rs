@@ -1,6 +1,6 @@
-//! The thread that writes the log. Each batch is written, synced and reported.
+//! The thread that writes the WAL. It appends each batch, fsyncs it, and reports completion to the event loop.
 //!
-//! No other thread accesses the log. Any error stops the node, because the contents of the disk are unknown after it.
+//! No other thread accesses the WAL. Any error stops the node, because the state of the disk is unknown afterwards.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -25,13 +25,15 @@ use crate::{
     support::{log_rate_limit::LogRateLimit, slow_steps::SlowStepLogger, stop::Failure},
 };
 
-/// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
+/// A WAL sync that takes longer than this, including any wait for a new segment, is logged. A slow sync delays writes
+/// but not heartbeats.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// The time between two steps of giving up shortened segments.
+/// Interval between attempts to vacate WAL segments that were truncated by another program.
 const VACATE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Starts the thread. It ends when the sender of batches is dropped, or after its current batch if the node is killed.
+/// Starts the WAL writer thread. The thread exits when the batch sender is dropped, or after its current batch if the
+/// node is killed.
 pub(crate) fn start(
     mut log: Log<GuardedLog>,
     batches: mpsc::Receiver<LogBatch>,
@@ -49,7 +51,7 @@ pub(crate) fn start(
             Err(panic) => shared.stop.panicked("the log thread", panic.as_ref()),
         }
 
-        // A deleted segment is lost for good once it is closed.
+        // Check one last time: a deleted segment is permanently lost once its file is closed.
         if shared.guard.needs_final_check() {
             log.disk_mut().check();
         }
@@ -73,7 +75,7 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
             next_check = Instant::now() + if damaged.is_some() { VACATE_INTERVAL } else { CHECK_INTERVAL };
         }
 
-        // The last batch is reported, so the device can read while the next one gathers.
+        // The previous batch has been reported, so the device is free to read ahead while the next batch accumulates.
         log.disk_mut().read_ahead(now);
 
         let batch = match batches.recv_timeout(next_check.saturating_duration_since(now)) {
@@ -85,7 +87,8 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
             break;
         }
 
-        // An injected fault may hold the thread here until the node is killed, and then the batch must not be written.
+        // An injected fault may block the thread here until the node is killed, in which case the batch must not be
+        // written.
         let began = Instant::now();
         shared.faults.before_sync(|| shared.stop.is_abrupt())?;
         if shared.stop.is_abrupt() {
@@ -96,16 +99,16 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         let took = slow.measure("sync of the log", began);
         report.sync_micros = took.as_micros() as u64;
         shared.metrics.record_log_sync(took, batch.records.len(), report.bytes);
-        // The node sends messages that depend on this batch only after it has received this event.
+        // The node holds back messages that depend on this batch until it receives this event.
         shared.inbox.push(Event::Input(Input::Synced(report)));
 
-        // The next segment is prepared after the report, so that the batch's writes don't wait for it.
+        // Prepare the next segment only after reporting, so that it doesn't delay the batch's writes.
         prepare(log, &slow, &mut is_disk_full)?;
     }
     Ok(())
 }
 
-/// Has these shards give up their entries in shortened segments.
+/// Requests checkpoints of `shards`, so that they no longer need their entries in damaged WAL segments.
 fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &Shared) {
     if let Some(first) = shards.first()
         && log_limit.check().is_some()
@@ -118,8 +121,8 @@ fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &
     shared.inbox.push(Event::Input(Input::VacateLog(shards)));
 }
 
-/// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current
-/// segment is full. This is logged once, and so is the end of the shortage.
+/// Prepares the next WAL segment in the background. If the disk is full, the WAL keeps accepting writes until its
+/// current segment fills up. Logs once when the disk becomes full and once when space is available again.
 fn prepare(log: &mut Log<GuardedLog>, slow: &SlowStepLogger, is_disk_full: &mut bool) -> Result<(), LogError> {
     let was_disk_full = std::mem::take(is_disk_full);
     let began = Instant::now();

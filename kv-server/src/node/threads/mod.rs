@@ -1,4 +1,4 @@
-//! The threads beside the event loop that write the log and the checkpoints.
+//! The threads that write the WAL and the checkpoints on behalf of the event loop.
 
 pub(crate) mod checkpoint_jobs;
 pub(crate) mod checkpoint_thread;

@@ -1,21 +1,23 @@
-//! The pauses of the checkpoint thread in work that can wait.
+//! Throttles low-priority work on the checkpoint thread.
 //!
-//! A split reads its shard three times, and would take all of a core or a disk from the clients. So while the rest of
-//! the process is busy, the thread rests for a multiple of each step's time. Unlike a rate in bytes, that suits any disk.
+//! A split reads its shard three times, and unthrottled it would take a whole core or disk away from clients. So while
+//! the rest of the process is busy, the thread sleeps for a multiple of each step's duration. Unlike a limit in bytes
+//! per second, this adapts to any disk.
 
 use std::time::{Duration, Instant};
 
-/// That multiple.
+/// Ratio of sleep time to work time while low-priority work is throttled.
 const PAUSE_FACTOR: u32 = 2;
-/// The longest pause, and so the longest time for which it delays a new job.
+/// Maximum length of a single throttling pause, which bounds how long a pause can delay a new job.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// Most rest that is owed. A step in which the disk hung must not stop the work for long.
+/// Maximum accumulated pause time. The cap keeps a step in which the disk stalled from suspending work for long.
 const PENDING_PAUSE_MAX: Duration = Duration::from_millis(200);
-/// The other threads are busy if they have taken more than a twentieth of a core during this time.
+/// Minimum window over which the CPU usage of the other threads is measured. They count as busy if they used more than
+/// 5% of a core.
 const WINDOW: Duration = Duration::from_millis(500);
 
 pub(super) struct BackgroundThrottle {
-    /// The beginning of the window, and the CPU time of the other threads until then.
+    /// The start time of the current measurement window, and the other threads' total CPU time at that point.
     window: (Instant, Duration),
     are_others_busy: bool,
     pending_pause: Duration,
@@ -26,7 +28,8 @@ impl BackgroundThrottle {
         Self { window: (now, Duration::ZERO), are_others_busy: false, pending_pause: Duration::ZERO }
     }
 
-    /// Counts a step that could have waited.
+    /// Records a low-priority step that ran from `began` to `now`, and accrues pause time if the other threads are
+    /// busy.
     pub(super) fn count_step(&mut self, began: Instant, now: Instant, cpu_of_others: impl FnOnce() -> Duration) {
         let (since, before) = self.window;
         if now - since >= WINDOW {
@@ -38,7 +41,8 @@ impl BackgroundThrottle {
         }
     }
 
-    /// The pause to make instead of the next such step.
+    /// Returns how long to sleep before the next low-priority step, if at all, and deducts that from the accrued pause
+    /// time.
     pub(super) fn take(&mut self) -> Option<Duration> {
         let pause = self.pending_pause.min(PAUSE_MAX);
         self.pending_pause -= pause;

@@ -1,13 +1,15 @@
-//! The exchange between two nodes without HTTP/2, which costs less CPU for each message.
+//! A framed protocol between two nodes that avoids HTTP/2, and so uses less CPU per message.
 //!
-//! The caller sends [`PREFACE`]. After it both ends send frames: a length of four bytes, big-endian, and an `Envelope` of that
-//! length. The envelopes are those of the gRPC call `Exchange`. The connection is TCP or TLS, as that call's would be.
+//! The connecting side (the caller) sends [`PREFACE`]. After that, both sides send frames: a 4-byte big-endian length
+//! followed by an `Envelope` of that length. The envelopes are the same as in the `Exchange` gRPC call, and so is the
+//! underlying transport, TCP or TLS.
 //!
-//! An empty frame is a sign of life. The caller sends one at each tick. The callee sends one when bytes have arrived, a few times a
-//! second at most. So the caller learns that its bytes get through, even in the middle of a long message.
+//! An empty frame is a keepalive. The caller sends one on every tick. The accepting side (the callee) sends one when it
+//! receives bytes, at most a few times per second. This lets the caller detect that its bytes are getting through, even
+//! in the middle of a large message.
 //!
-//! Invariant: silence is counted in ticks, and a stall of this node is one tick. A node that was stopped for a while does not
-//! blame its peer.
+//! Invariant: idle time is counted in ticks, and a stall of the local node counts as one tick. A node that was paused
+//! for a while therefore doesn't time out its peer.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -24,32 +26,35 @@ use tonic::Status;
 
 use crate::net::{dial::PingFrequency, limits::connection_state::ConnectionState};
 
-/// The first bytes of such a connection. Neither HTTP nor TLS begins with the first of them.
+/// The first bytes of a framed peer connection. The first byte alone distinguishes it from HTTP and TLS.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
-/// The reason for which a silent connection ends.
+/// The error message for a connection that is closed because its keepalive timed out.
 pub(super) const KEEPALIVE_TIMED_OUT: &str = "the peer gives no sign of life";
 
 const LENGTH_BYTES: usize = 4;
-/// Least room for a read. Decoded messages share the buffer that they came in, and keep it alive.
+/// Number of bytes reserved when the read buffer is nearly full. Decoded messages share the buffer they arrived in and
+/// keep it allocated.
 const READ_BYTES: usize = 8 * 1024;
-/// A sender gives a larger buffer back at its next tick.
+/// Maximum capacity that the send buffer retains. A larger buffer is shrunk on the next keepalive tick.
 const RETAINED_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Most empty frames that may arrive at once. More end the connection: a caller gives up long before it has sent so many in vain.
+/// Maximum number of consecutive empty frames in the read buffer. Exceeding it closes the connection: a well-behaved
+/// sender times out long before it has sent that many unanswered keepalives.
 const EMPTY_FRAMES_MAX: usize = 64;
-/// Shortest time between two signs of life of the callee.
+/// Minimum interval between two keepalives from the accepting side of a connection.
 const KEEPALIVE_REPLY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long one end bears the silence of the other.
+/// A keepalive timeout: a connection is closed after `ticks` intervals of length `tick` without incoming data.
 #[derive(Clone, Copy)]
 struct KeepaliveTimeout {
     tick: Duration,
     ticks: u32,
 }
 
-/// Of callers, with the same limits as the pings of HTTP/2 give them.
+/// The connecting side's keepalive timeout with frequent pings. This and `RARE` match the timeouts of the corresponding
+/// HTTP/2 pings.
 const FREQUENT: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_millis(500), ticks: 6 };
 const RARE: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_secs(5), ticks: 3 };
-/// Of the callee.
+/// The accepting side's keepalive timeout, which is one tick longer than the connecting side's longest.
 const CALLEE: KeepaliveTimeout = KeepaliveTimeout { ticks: RARE.ticks + 1, ..RARE };
 
 impl KeepaliveTimeout {
@@ -67,7 +72,7 @@ impl KeepaliveTimeout {
     }
 }
 
-/// Reads frames, and notices silence.
+/// Reads and decodes frames, and enforces the keepalive timeout.
 struct FrameReader {
     buffer: BytesMut,
     codec: LengthDelimitedCodec,
@@ -83,10 +88,11 @@ impl FrameReader {
         Self { buffer: BytesMut::new(), codec, keepalive, ticker: keepalive.ticker(), idle_ticks: 0, empty_frames_max }
     }
 
-    /// The next envelope that has arrived whole.
+    /// Decodes the next envelope from the buffer, skipping keepalives. Returns `None` if no complete envelope is
+    /// buffered.
     fn take(&mut self) -> Result<Option<v1::Envelope>, Status> {
         let too_long = |_| Status::out_of_range(format!("a frame is longer than {PEER_MESSAGE_BYTES_MAX} bytes"));
-        // The bound keeps a flood of empty frames from holding up the event loop.
+        // The limit keeps a flood of empty frames from stalling the event loop.
         for _ in 0..=self.empty_frames_max {
             match self.codec.decode(&mut self.buffer).map_err(too_long)? {
                 None => return Ok(None),
@@ -97,14 +103,14 @@ impl FrameReader {
         Err(Status::resource_exhausted("too many empty frames"))
     }
 
-    /// Waits for more bytes, and returns their number: 0 at the end of the connection.
+    /// Reads more bytes into the buffer and returns how many, or 0 at end of stream. Fails if the keepalive times out.
     async fn fill(&mut self, from: &mut (impl AsyncRead + Unpin)) -> Result<usize, Status> {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
             self.buffer.reserve(READ_BYTES);
         }
         while self.idle_ticks < self.keepalive.ticks {
             tokio::select! {
-                // Bytes that have arrived win over a tick, so a stall of this node is not taken for the peer's silence.
+                // Prefer available data over a tick, so that a local stall isn't mistaken for an unresponsive peer.
                 biased;
                 read = from.read_buf(&mut self.buffer) => {
                     self.idle_ticks = 0;
@@ -116,7 +122,7 @@ impl FrameReader {
         Err(Status::unavailable(KEEPALIVE_TIMED_OUT))
     }
 
-    /// The next envelope; `None` at the end of the connection.
+    /// Reads the next envelope, or returns `None` at end of stream.
     async fn next(&mut self, from: &mut (impl AsyncRead + Unpin)) -> Result<Option<v1::Envelope>, Status> {
         loop {
             if let Some(envelope) = self.take()? {
@@ -129,7 +135,7 @@ impl FrameReader {
     }
 }
 
-/// Writes one frame; an envelope without content gives an empty one.
+/// Writes `envelope` as one frame. An envelope without content produces an empty (keepalive) frame.
 async fn write(
     to: &mut (impl AsyncWrite + Unpin),
     buffer: &mut Vec<u8>,
@@ -138,7 +144,7 @@ async fn write(
     buffer.clear();
     buffer.extend([0; LENGTH_BYTES]);
     envelope.encode(buffer).expect("a vector grows");
-    // The other end refuses a frame of this length too.
+    // Saturating is safe, because the receiver also rejects a frame of length `u32::MAX`.
     let length = u32::try_from(buffer.len() - LENGTH_BYTES).unwrap_or(u32::MAX);
     buffer[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     to.write_all(buffer).await.map_err(io_error_status)?;
@@ -149,16 +155,16 @@ fn io_error_status(error: io::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// The end of a connection that has opened it, and sends.
+/// The connecting side of a framed peer connection, which sends the messages.
 pub(super) struct OutboundConnection<S> {
     stream: S,
     reader: FrameReader,
-    /// The time from the greeting to its answer.
+    /// The time between sending the handshake and receiving the response.
     pub(super) handshake_time: Duration,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
-    /// Sends the preface and a greeting, and returns the answer.
+    /// Sends the preface and the `hello` handshake, and returns the connection along with the peer's response.
     pub(super) async fn handshake(
         mut stream: S,
         pings: PingFrequency,
@@ -172,7 +178,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
         Ok((Self { stream, reader, handshake_time: began.elapsed() }, answer))
     }
 
-    /// Sends envelopes until they end, the connection ends, or the callee sends one. Returns that one.
+    /// Sends envelopes and keepalives until the stream is exhausted, the connection closes, or the peer sends an
+    /// envelope. In the last case, returns the peer's envelope.
     pub(super) async fn send(
         self,
         mut envelopes: impl Stream<Item = v1::Envelope> + Unpin,
@@ -198,8 +205,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
             }
         };
 
-        // The callee's signs of life are read while a write is under way. So a silent peer ends even a write that
-        // hangs.
+        // Read the peer's keepalives concurrently with writing, so that an unresponsive peer times out even if a write
+        // is blocked.
         tokio::select! {
             biased;
             ended = send => ended,
@@ -208,7 +215,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
     }
 }
 
-/// The end of a connection that has accepted it, and reads. Its incomplete frame counts for the memory of the port.
+/// The accepting side of a framed peer connection, which reads the messages. A partially received frame counts towards
+/// the port's memory limit.
 pub(super) struct InboundConnection<S> {
     stream: S,
     reader: FrameReader,
@@ -218,7 +226,7 @@ pub(super) struct InboundConnection<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
-    /// Reads the preface.
+    /// Reads and verifies the protocol preface of a newly accepted connection.
     pub(super) async fn open(mut stream: S, state: Arc<ConnectionState>) -> Result<Self, Status> {
         let mut preface = [0; PREFACE.len()];
         stream.read_exact(&mut preface).await.map_err(io_error_status)?;
@@ -226,7 +234,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
             return Err(Status::invalid_argument("the connection begins neither with HTTP/2 nor with frames"));
         }
         state.count_complete(PREFACE.len());
-        // The greeting must be the first frame.
+        // The handshake must be the first frame, so no empty frames are allowed yet.
         Ok(Self {
             stream,
             reader: FrameReader::new(CALLEE, 0),
@@ -236,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
         })
     }
 
-    /// The next envelope; `None` at the end of the connection.
+    /// Reads the next envelope, or returns `None` at end of stream. Sends keepalives while data is arriving.
     pub(super) async fn next(&mut self) -> Result<Option<v1::Envelope>, Status> {
         loop {
             let before = self.reader.buffer.len();
@@ -248,7 +256,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
             }
 
             if envelope.is_some() {
-                // The greeting has come, so signs of life are allowed from now on.
+                // The handshake has arrived, so keepalives are allowed from now on.
                 self.reader.empty_frames_max = EMPTY_FRAMES_MAX;
                 return Ok(envelope);
             }
@@ -256,14 +264,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
                 return Ok(None);
             }
 
-            // Any bytes get an answer, so that the caller sees progress in the middle of a long frame.
+            // Acknowledge any incoming bytes, so that the sender can detect progress in the middle of a large frame.
             if self.last_keepalive.elapsed() >= KEEPALIVE_REPLY_INTERVAL {
                 self.answer(&v1::Envelope::default()).await?;
             }
         }
     }
 
-    /// Sends an envelope to the caller.
+    /// Sends an envelope back to the connecting peer. Fails if the write times out.
     pub(super) async fn answer(&mut self, envelope: &v1::Envelope) -> Result<(), Status> {
         self.last_keepalive = Instant::now();
         let written = timeout(CALLEE.tick, write(&mut self.stream, &mut Vec::new(), envelope)).await;

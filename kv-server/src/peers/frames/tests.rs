@@ -1,4 +1,5 @@
-//! Both ends of a connection, over a pipe in memory and on a clock that only moves when all tasks wait.
+//! Tests both sides of a framed connection over an in-memory pipe, with a paused clock that only advances when all
+//! tasks are idle.
 
 use futures_util::stream;
 use kv_proto::v1::envelope::Content;
@@ -26,7 +27,8 @@ fn state() -> Arc<ConnectionState> {
     ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()), None)
 }
 
-/// Two ends that have greeted each other over a pipe that holds so many bytes.
+/// Returns both sides of a connection that completed its handshake over an in-memory pipe with a capacity of
+/// `pipe_bytes`.
 async fn pair(
     pipe_bytes: usize,
     pings: PingFrequency,
@@ -45,7 +47,8 @@ async fn pair(
     (sending, receiving)
 }
 
-/// A callee that has got these bytes behind the preface, and the caller's end of the pipe.
+/// Returns an inbound connection that was sent the preface followed by `bytes`, along with the sender's end of the
+/// pipe.
 async fn receiver_after(bytes: &[u8]) -> (InboundConnection<DuplexStream>, DuplexStream) {
     let (mut one, other) = duplex(1 << 20);
     one.write_all(&[PREFACE, bytes].concat()).await.unwrap();
@@ -128,7 +131,7 @@ async fn bytes_that_are_no_frame_are_refused() {
         (&too_long[..], Code::OutOfRange),
         (&[0, 0, 0, 1, 0xff], Code::InvalidArgument),
         (&framed(batch(100_000)), Code::ResourceExhausted),
-        // An empty frame before the greeting.
+        // An empty frame before the handshake.
         (&[0; 4], Code::ResourceExhausted),
     ] {
         assert_eq!(receiver_after(bytes).await.0.next().await.unwrap_err().code(), code);

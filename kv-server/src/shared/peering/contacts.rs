@@ -1,7 +1,7 @@
-//! The state of the connections to and from peers, for the status and the log.
+//! Tracks the state of inbound and outbound peer connections, for status reports and logging.
 //!
-//! Each change is logged once, however often a connection is tried. Restarts, joins and removals break connections and
-//! cause refusals for a moment, so these become warnings only when they last.
+//! Each change is logged once, no matter how often a connection is retried. Restarts, joins and removals briefly break
+//! connections and cause rejections, so those are only logged as warnings if they persist.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,16 +17,17 @@ use tokio::sync::Notify;
 
 use crate::support::locks::lock;
 
-/// Refused callers that are remembered. A full list is cleared, so that strangers can't make it grow.
+/// Maximum number of rejected peers to track. The table is cleared when it is full, so that unknown callers can't make
+/// it grow without bound.
 const REFUSED_MAX: usize = 64;
-/// Different reasons that are logged until a peer is reached again.
+/// Maximum number of distinct connection errors logged during one outage of a peer.
 const REASONS_MAX: usize = 8;
-/// Time for which a peer may be away without a warning. A restart takes less.
+/// How long a peer may be unreachable before a warning is logged, in microseconds. A restart takes less time.
 pub(crate) const OUTAGE_GRACE_MICROS: u64 = 30_000_000;
-/// Refusals that are further apart than this belong to different streaks.
+/// Maximum gap between two failures of the same streak, in microseconds. A longer gap starts a new streak.
 const STREAK_GAP_MICROS_MAX: u64 = 5_000_000;
 
-/// A peer that this node does not reach at one of its addresses.
+/// A peer address that this node can't connect to, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnreachablePeer {
     pub(crate) node: NodeId,
@@ -34,7 +35,7 @@ pub(crate) struct UnreachablePeer {
     pub(crate) reason: String,
 }
 
-/// A time in which the same trouble comes again and again.
+/// Tracks for how long the same failure has kept recurring.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FailureStreak {
     since: Time,
@@ -46,7 +47,7 @@ impl FailureStreak {
         Self { since: now, last: now }
     }
 
-    /// Notes the trouble once more, and returns for how many microseconds it has lasted.
+    /// Records another failure, and returns the duration of the current streak in microseconds.
     pub(super) fn record(&mut self, now: Time) -> u64 {
         if now.micros_since(std::mem::replace(&mut self.last, now)) > STREAK_GAP_MICROS_MAX {
             self.since = now;
@@ -55,11 +56,11 @@ impl FailureStreak {
     }
 }
 
-/// All that is known of a peer since its main connection was last up.
+/// The connection failures recorded for a peer since its main connection was last up.
 #[derive(Debug)]
 struct PeerOutage {
     since: Time,
-    /// The last reason at each address.
+    /// The most recent connection error for each of the peer's addresses.
     reasons: BTreeMap<String, String>,
     logged: BTreeSet<String>,
     has_warned: bool,
@@ -72,7 +73,7 @@ struct RefusedCaller {
     has_warned: bool,
 }
 
-/// How loudly a failed connection is logged.
+/// The level at which a connection failure is logged.
 #[derive(Debug, PartialEq, Eq)]
 enum FailureLogLevel {
     Silent,
@@ -80,28 +81,29 @@ enum FailureLogLevel {
     Warning,
 }
 
-/// The connections of all peers.
+/// The connection status of all peers, used for status reports and to avoid repeating log messages.
 #[derive(Debug, Default)]
 pub(crate) struct PeerContacts {
     outages: Mutex<BTreeMap<NodeId, PeerOutage>>,
     reached: Mutex<BTreeSet<NodeId>>,
-    /// The last refusal of this node by each peer that was logged as an error.
+    /// For each peer, its most recent rejection of this node that was logged as an error.
     refused_by: Mutex<BTreeMap<NodeId, String>>,
-    /// Refused callers, by the node id that they claim.
+    /// Peers whose handshakes this node rejected, keyed by the node id they claimed.
     refused: Mutex<BTreeMap<u64, RefusedCaller>>,
     had_inbound_peer: AtomicBool,
-    /// The quickest answer of each peer to a greeting.
+    /// The fastest handshake round trip measured for each peer.
     handshake_times: Mutex<BTreeMap<NodeId, Duration>>,
     rechecks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
 }
 
 impl PeerContacts {
-    /// The signal on which the main connection to a peer is made anew, so that its greeting tests the path.
+    /// Returns the signal that makes the main connection to `peer` reconnect, so that its padded handshake tests the
+    /// network path again.
     pub(crate) fn recheck(&self, peer: NodeId) -> Arc<Notify> {
         Arc::clone(lock(&self.rechecks).entry(peer).or_default())
     }
 
-    /// Notes that the main connection to a peer is up.
+    /// Records that the main connection to `peer` is up.
     pub(crate) fn record_connected(&self, peer: NodeId, address: &str) {
         lock(&self.refused_by).remove(&peer);
         let was_absent = lock(&self.outages).remove(&peer).is_some();
@@ -110,7 +112,8 @@ impl PeerContacts {
         }
     }
 
-    /// Notes that the main connection to a peer could not be opened. An absence that `is_expected` never warns.
+    /// Records and logs a failure to open the main connection to a peer. If `is_expected` is set, the outage never
+    /// escalates to a warning.
     pub(crate) fn record_connect_failure(
         &self,
         failure: &UnreachablePeer,
@@ -157,7 +160,7 @@ impl PeerContacts {
         if is_news { FailureLogLevel::Info } else { FailureLogLevel::Silent }
     }
 
-    /// The peers to which this node has no connection, once for each address that it has tried.
+    /// Returns the peers that this node can't connect to, with one entry for each address it tried.
     pub(crate) fn unreachable_peers(&self) -> Vec<UnreachablePeer> {
         let absent = lock(&self.outages);
         let all = absent.iter().flat_map(|(node, outage)| outage.reasons.iter().map(move |reason| (*node, reason)));
@@ -165,7 +168,7 @@ impl PeerContacts {
             .collect()
     }
 
-    /// Forgets the nodes that are no peers any more.
+    /// Discards the state of all nodes that are not in `peers`.
     pub(crate) fn retain(&self, peers: &BTreeSet<NodeId>) {
         lock(&self.outages).retain(|node, _| peers.contains(node));
         lock(&self.rechecks).retain(|node, _| peers.contains(node));
@@ -174,29 +177,31 @@ impl PeerContacts {
         lock(&self.handshake_times).retain(|node, _| peers.contains(node));
     }
 
-    /// Notes the time in which a peer has answered a greeting.
+    /// Records how long a handshake with `peer` took. Only the fastest time is kept.
     pub(crate) fn record_handshake_time(&self, peer: NodeId, time: Duration) {
         lock(&self.handshake_times).entry(peer).and_modify(|least| *least = time.min(*least)).or_insert(time);
     }
 
-    /// A peer's quickest answer to a greeting since this node's start.
+    /// Returns the fastest handshake round trip to `peer` since this node started.
     pub(crate) fn handshake_time(&self, peer: NodeId) -> Option<Duration> {
         lock(&self.handshake_times).get(&peer).copied()
     }
 
-    /// The same for all peers.
+    /// Returns the fastest handshake round trip to each peer since this node started.
     pub(crate) fn handshake_times(&self) -> BTreeMap<NodeId, Duration> {
         lock(&self.handshake_times).clone()
     }
 
-    /// Logs a peer's refusal that will not pass by itself, once for each reason.
+    /// Logs an error for a peer that rejects this node for a non-transient reason. Repeats of the same reason are not
+    /// logged.
     pub(crate) fn log_refusal_by_peer(&self, peer: NodeId, reason: &str) {
         if lock(&self.refused_by).insert(peer, reason.to_owned()).is_none_or(|before| before != reason) {
             tracing::error!(%peer, reason, "a peer refuses this node");
         }
     }
 
-    /// Logs a refused caller once for each reason, as soon as that has lasted for `grace_micros`.
+    /// Records that this node rejected a peer's handshake. Logs one warning once the same reason has persisted for
+    /// `grace_micros`.
     pub(crate) fn record_refused_caller(&self, from: u64, reason: &str, grace_micros: u64, now: Time) {
         if self.should_log_refusal(from, reason, grace_micros, now) {
             tracing::warn!(from, reason, "a node is refused");
@@ -218,13 +223,13 @@ impl PeerContacts {
         caller.streak.record(now) >= grace_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
-    /// Notes that a caller was accepted.
+    /// Records that this node accepted a handshake from peer `from`.
     pub(crate) fn record_accepted_caller(&self, from: NodeId) {
         lock(&self.refused).remove(&from.0);
         self.had_inbound_peer.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any peer has connected to this node since its start.
+    /// Returns whether any peer has connected to this node since it started.
     pub(crate) fn had_inbound_peer(&self) -> bool {
         self.had_inbound_peer.load(Ordering::Relaxed)
     }

@@ -1,9 +1,9 @@
-//! Stores the starts of this node's data directory, and the last start that it has seen of each peer's.
-//! `kv_core::identity` judges them; an older copy of a directory is recognized by them.
+//! Persists the start history of this node's data directory, and the last known start of each peer's directory.
+//! `kv_core::identity` uses these to detect a node that runs on a stale copy of its directory.
 //!
-//! Invariant: this node syncs its own start before it greets anybody, and stores a new start of a peer before it
-//! listens to that peer. Without room on the disk, it keeps them in memory only. A thread of its own writes them, so
-//! that the event loop does not wait for the disk.
+//! Invariant: this node fsyncs its own start before it sends any handshake, and persists a peer's new start before it
+//! accepts messages from that peer. If the disk is full, the starts are kept in memory only. They are written on a
+//! separate thread, so that the event loop doesn't block on the disk.
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -21,19 +21,19 @@ use crate::{
     support::{locks::lock, stop::StopSignal},
 };
 
-/// The known starts of this node and its peers.
+/// The known data directory starts of this node and its peers, which are used to detect stale copies of a directory.
 #[derive(Debug)]
 pub(crate) struct DirectoryStarts {
-    /// The starts as they are on disk, or would be if the disk had room.
+    /// The starts as stored on disk, or as they would be stored if the disk were not full.
     known: watch::Sender<Starts>,
-    /// Held by whoever changes them, from the decision until the result is stored.
+    /// Serializes updates to the starts. It is held from the decision to change them until the result is persisted.
     changing: tokio::sync::Mutex<()>,
     files: SmallFiles,
-    /// Peers whose main connection from here is open, with the run that answers on it.
+    /// The peers to which this node has an open main connection, each with the run id of the connected process.
     connected: Mutex<BTreeMap<NodeId, u64>>,
 }
 
-/// A start of a peer counts as running until this is dropped.
+/// Marks a peer's process as connected and running until the guard is dropped.
 pub(crate) struct ConnectedGuard<'a> {
     starts: &'a DirectoryStarts,
     peer: NodeId,
@@ -51,10 +51,10 @@ impl DirectoryStarts {
         Self { known, changing, files, connected }
     }
 
-    /// Counts a new start of the directory and syncs it, before any peer is greeted.
+    /// Records and fsyncs a new start of the data directory. Must be called before any handshake is sent.
     ///
     /// # Errors
-    /// If the starts can't be read or stored.
+    /// Fails if the start history can't be read or written.
     pub(crate) fn count_start(&self, directory: &DataDirectory, run: u64) -> Result<(), DirectoryError> {
         let mut files = self.files.at_start();
         let is_used = directory.identity().is_some();
@@ -66,20 +66,22 @@ impl DirectoryStarts {
         Ok(())
     }
 
-    /// The start that this node introduces itself with.
+    /// Returns this node's current start and start history, as sent in handshakes.
     pub(crate) fn own(&self) -> Introduction {
         self.known.borrow().own().clone()
     }
 
-    /// The life of the cluster in which this node takes part.
+    /// Returns the cluster incarnation that this node belongs to. Each recovery from a loss of quorum begins a new
+    /// incarnation.
     pub(crate) fn cluster_incarnation(&self) -> ClusterIncarnation {
         self.known.borrow().cluster_incarnation()
     }
 
-    /// Stores in which life of its cluster the node joins it. False if the disk has no room.
+    /// Persists the cluster incarnation that this node is joining. Returns `false` if it could not be stored, for
+    /// example because the disk is full.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on an IO error.
     pub(crate) async fn join(&self, cluster_incarnation: ClusterIncarnation) -> Result<bool, DiskError> {
         let _changing = self.changing.lock().await;
         let mut starts = self.known.borrow().clone();
@@ -94,43 +96,44 @@ impl DirectoryStarts {
         Ok(is_stored)
     }
 
-    /// Notes that this start of a peer answers on the main connection.
+    /// Marks `peer` as connected on the main connection, with the given start, until the returned guard is dropped.
     pub(crate) fn mark_connected(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
         lock(&self.connected).insert(peer, start.run);
         ConnectedGuard { starts: self, peer }
     }
 
-    /// Whether this peer answers on its main connection.
+    /// Returns whether the main connection to `peer` is up.
     pub(crate) fn is_connected(&self, peer: NodeId) -> bool {
         lock(&self.connected).contains_key(&peer)
     }
 
-    /// The peers that answer on their main connections.
+    /// Returns the peers whose main connection is up.
     pub(crate) fn connected_peers(&self) -> Vec<NodeId> {
         lock(&self.connected).keys().copied().collect()
     }
 
-    /// Waits until another start of the peer is seen.
+    /// Waits until `start` is superseded by another start of `peer`, for example because the peer restarted.
     pub(crate) async fn until_replaced(&self, peer: NodeId, start: Start) {
         let mut known = self.known.subscribe();
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = known.wait_for(|known| known.is_over(peer, start)).await;
     }
 
-    /// Waits until the number of this node's start exceeds `told`, and returns the new one.
+    /// Waits until this node's start number exceeds `told`, and returns the new number.
     pub(crate) async fn until_number_exceeds(&self, told: u64) -> u64 {
         let mut known = self.known.subscribe();
         let counted = known.wait_for(|known| known.own().start.number > told).await;
         counted.map_or(told, |known| known.own().start.number)
     }
 
-    /// Waits for a running write and allows no more, since another process may use the directory after that.
+    /// Waits for any write in progress and prevents further writes, because another process may take over the data
+    /// directory afterwards.
     pub(crate) fn close(&self) {
         self.files.close();
     }
 
-    /// Marks the directory as a copy that this peer has refused, so that it never starts again. The node is about to
-    /// end, and stores nothing after that.
+    /// Marks the data directory as a copy that peer `by` rejected, so that no node can start from it again. The node is
+    /// about to exit, and no metadata files are written after this.
     pub(crate) fn mark_as_copy(&self, by: NodeId) {
         let Some(mut files) = self.files.close() else { return };
         let mut starts = self.known.borrow().clone();
@@ -140,17 +143,18 @@ impl DirectoryStarts {
         }
     }
 
-    /// Stores the starts. False if the disk has no room or the node is ending.
+    /// Persists the starts. Returns `false` if the disk is full or the node is stopping.
     async fn store(&self, starts: &Starts) -> Result<bool, DiskError> {
         let starts = starts.clone();
         self.files.write(move |files| starts.store(files)).await
     }
 
-    /// Judges the start that a peer of this cluster introduces itself with. After `Ok` the peer may be listened to: its
-    /// start is stored, so that no older copy of its directory will be accepted later, even if this node restarts.
+    /// Validates the data directory start that a peer of this cluster sent in its handshake. On success, the peer's
+    /// messages may be accepted: its start is persisted, so older copies of its directory are rejected from now on,
+    /// even after this node restarts.
     ///
     /// # Errors
-    /// Why the peer is refused.
+    /// Returns the reason the peer is rejected.
     pub(crate) async fn check_peer(
         &self,
         peer: NodeId,
@@ -168,10 +172,10 @@ impl DirectoryStarts {
 
         if starts.meet(peer, met, answers.is_some() && answers == known)? {
             match self.store(&starts).await {
-                // Without room on the disk, the start is remembered until this node ends.
+                // If the disk is full, the start is only kept in memory until this node exits.
                 Ok(_) => drop(self.known.send_replace(starts)),
                 Err(error) => {
-                    // Until it ends, the node listens to no peer whose start it may have forgotten by then.
+                    // Never return: the node must not accept messages from a peer whose start would be lost on restart.
                     stop.fail_with(error.into());
                     return std::future::pending().await;
                 }
@@ -180,7 +184,8 @@ impl DirectoryStarts {
         Ok(())
     }
 
-    /// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
+    /// Periodically increments this node's start number, so that copies of its data directory fall behind and can be
+    /// detected. Runs for the lifetime of the node.
     pub(crate) async fn increment_periodically(&self, stop: &StopSignal) {
         loop {
             sleep(Duration::from_micros(INCREMENT_INTERVAL_MICROS)).await;
@@ -196,12 +201,12 @@ impl DirectoryStarts {
     }
 }
 
-/// Encodes earlier starts.
+/// Converts a data directory's earlier starts to their wire format.
 pub(crate) fn earlier_to_wire(earlier: Vec<Start>) -> Vec<v1::DirectoryStart> {
     earlier.into_iter().map(|start| v1::DirectoryStart { number: start.number, run: start.run }).collect()
 }
 
-/// Decodes the start in a greeting.
+/// Decodes the current and earlier data directory starts from the fields of a handshake.
 pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]) -> Introduction {
     let earlier = earlier.iter().map(|start| Start { number: start.number, run: start.run }).collect();
     Introduction { start: Start { number, run }, earlier }

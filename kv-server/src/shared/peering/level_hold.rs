@@ -1,10 +1,11 @@
-//! `--hold-level`: the node greets with the cluster's present level in place of its build's. A cluster rises only to the
-//! lowest level of its members, so one such node holds all, whichever build leads.
+//! Implements `--hold-level`: the node advertises the cluster's current feature level instead of its build's level. A
+//! cluster only rises to the lowest level among its members, so a single such node holds back the whole cluster,
+//! regardless of which build is the leader.
 
 use kv_core::{identity::check_level, level::Level, types::NodeId};
 use tokio_util::sync::CancellationToken;
 
-/// Whether the hold still lasts.
+/// Tracks whether this node is still holding back the cluster's feature level because of `--hold-level`.
 pub(crate) struct LevelHold {
     build: Level,
     released: CancellationToken,
@@ -23,7 +24,7 @@ impl LevelHold {
         !self.released.is_cancelled()
     }
 
-    /// The level with which the node greets, in a cluster of this one.
+    /// Returns the feature level to advertise in handshakes, given the cluster's `present` level.
     pub(super) fn advertised_level(&self, present: Level) -> Level {
         if self.holds() { present.min(self.build) } else { self.build }
     }
@@ -32,8 +33,9 @@ impl LevelHold {
         self.released.cancel();
     }
 
-    /// Ends the hold if a peer's refusal shows that the level has risen while this node was away. It would otherwise
-    /// never be let in again. Only the words tell that refusal from others. Returns whether it is one.
+    /// Releases the hold if a peer's rejection shows that the cluster's level rose while this node was offline, since
+    /// the node could otherwise never reconnect. That rejection can only be recognized by its message text, `words`.
+    /// Returns whether the text matched.
     pub(crate) fn release_if_level_rose(&self, own: NodeId, present: Level, words: &str) -> bool {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
         let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);

@@ -1,4 +1,4 @@
-//! State about peers that outlasts the single connections to and from them.
+//! State about peers that persists across individual connections.
 
 pub(crate) mod contacts;
 pub(crate) mod directory_starts;
@@ -14,19 +14,20 @@ use self::{
 };
 use crate::{config::Config, shared::small_files::SmallFiles, support::partitions::Links};
 
-/// The node's relations with its peers.
+/// The state that a node keeps about its peers across individual connections.
 pub(crate) struct Peering {
-    /// State of the connections to and from peers.
+    /// The status of inbound and outbound peer connections.
     pub(crate) contacts: PeerContacts,
-    /// Starts of this node's and its peers' data directories.
+    /// The start history of the data directories of this node and its peers, for detecting stale copies.
     pub(crate) starts: DirectoryStarts,
-    /// Logs and counts refused messages of peers.
+    /// Logs and counts rejected peer messages.
     pub(crate) refused_messages: RefusedMessages,
-    /// Which links to peers are allowed.
+    /// Which links between nodes are allowed. Links can be cut deliberately to simulate a partition.
     pub(crate) links: Links,
-    /// Cancelled once a peer has expected a member at this node's port, before the node had a cluster.
+    /// Cancelled if, before this node belongs to a cluster, a peer connects to its address expecting an existing
+    /// member.
     pub(crate) taken_for_member: CancellationToken,
-    /// Keeps the cluster's level where it is.
+    /// Keeps the cluster's feature level from rising while `--hold-level` is in effect.
     pub(crate) hold: LevelHold,
     level_needed: watch::Sender<Level>,
 }
@@ -44,22 +45,22 @@ impl Peering {
         }
     }
 
-    /// The level that the builds of peers need.
+    /// Returns the minimum feature level that peers must support.
     pub(crate) fn level_needed(&self) -> Level {
         *self.level_needed.borrow()
     }
 
-    /// The level that this node tells its peers.
+    /// Returns the feature level that this node advertises to its peers.
     pub(crate) fn advertised_level(&self) -> Level {
         self.hold.advertised_level(self.level_needed())
     }
 
-    /// Requires this level from now on.
+    /// Sets the minimum feature level that peers must support from now on.
     pub(crate) fn require_level(&self, level: Level) {
         self.level_needed.send_replace(level);
     }
 
-    /// Waits until a peer's build of this level is too old.
+    /// Waits until the required feature level exceeds `level`, which makes a peer at that level too old.
     pub(crate) async fn until_too_old(&self, level: Level) {
         let mut needed = self.level_needed.subscribe();
         let _closed = needed.wait_for(|needed| *needed > level).await;

@@ -1,4 +1,4 @@
-//! Logs and counts messages of peers that the node refuses.
+//! Logs and counts peer messages that the node rejects.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Mutex};
 
@@ -13,16 +13,18 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Logs and counts refused messages. A peer that sends one may send thousands, so the log is rate-limited.
+/// Logs and counts rejected peer messages. A peer that sends one bad message may send thousands, so logging is
+/// rate-limited.
 #[derive(Default)]
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
-    /// The members whose messages don't fit this version of the map. A new version forgets them.
+    /// A shard map version, and the peers whose messages were inconsistent with that version. Reset whenever the
+    /// version changes.
     mismatches: Mutex<(MapVersion, BTreeMap<NodeId, FailureStreak>)>,
 }
 
 impl RefusedMessages {
-    /// Handles a refused message. `what` has the details.
+    /// Counts a rejected message and logs a rate-limited warning. `what` provides the details.
     pub(crate) fn record(&self, from: NodeId, reason: MessageRefusal, what: &dyn Display, metrics: &Metrics) {
         let label = reason.label();
         metrics.peer_message_refused(label);
@@ -31,8 +33,8 @@ impl RefusedMessages {
         }
     }
 
-    /// Handles a message that does not fit this node's map. Nodes learn of a move or a split one after the other, so
-    /// it is a fault only if it goes on while the map stays the same.
+    /// Counts a message that is inconsistent with this node's shard map. Nodes learn about a move or split at different
+    /// times, so a warning is only logged if the mismatch persists while the map is unchanged.
     pub(crate) fn record_mismatch(
         &self,
         from: NodeId,

@@ -1,5 +1,5 @@
-//! The hosts on which new nodes may join through this node. Invitations for an hour are kept in memory only, and
-//! standing ones in the meta shard.
+//! Invitations, which list the hosts from which new nodes may join through this node. One-hour invitations are kept in
+//! memory only, while standing invitations are stored in the meta shard.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -7,22 +7,22 @@ use kv_core::{error::Error, policy, types::Time};
 
 use crate::{net::tls::Authority, support::locks::lock};
 
-/// How long an invitation holds.
+/// How long a temporary invitation is valid, in microseconds.
 const VALID_MICROS: u64 = 3_600 * 1_000_000;
-/// Invitations at a time. A further one is refused.
+/// Maximum number of hosts with a temporary invitation. Additional invitations are rejected.
 const HOSTS_MAX: usize = 1_024;
 
-/// Both kinds of invitation.
+/// The hosts from which new nodes may join, by either a temporary or a standing invitation.
 #[derive(Debug, Default)]
 pub(crate) struct Invitations {
-    /// Invited hosts, each with the end of its invitation.
+    /// The temporarily invited hosts, each with the expiry time of its invitation.
     hosts: Mutex<BTreeMap<String, Time>>,
-    /// The patterns that the meta shard has told for the last request to join.
+    /// The host patterns of the standing invitations, as read from the meta shard for the most recent join request.
     standing: Mutex<Vec<String>>,
 }
 
 impl Invitations {
-    /// Invites a host, or prolongs its invitation.
+    /// Invites a host for one hour, or renews its existing invitation.
     pub(crate) fn add(&self, host: &str, now: Time) -> Result<(), Error> {
         let host = Authority::host(host).map_err(|mistake| Error::invalid(mistake.message))?;
         let mut hosts = lock(&self.hosts);
@@ -41,13 +41,13 @@ impl Invitations {
         *lock(&self.standing) = patterns;
     }
 
-    /// Whether a host has a standing invitation.
+    /// Returns whether `host` matches a standing invitation.
     pub(crate) fn has_standing(&self, host: &str) -> bool {
         Authority::host(host)
             .is_ok_and(|host| lock(&self.standing).iter().any(|pattern| policy::matches(pattern, &host)))
     }
 
-    /// Whether a host is invited for an hour.
+    /// Returns whether `host` has a temporary invitation that has not expired.
     pub(crate) fn has(&self, host: &str, now: Time) -> bool {
         let hosts = lock(&self.hosts);
         Authority::host(host).is_ok_and(|host| hosts.get(&host).is_some_and(|until| *until > now))

@@ -1,4 +1,5 @@
-//! The certificates, users, invitations and audit log of the node. The folder `access` decides by them.
+//! The node's certificates, users, invitations and audit log. The `access` module bases its authorization decisions on
+//! this state.
 
 mod invitations;
 mod users;
@@ -24,15 +25,15 @@ use crate::{
     },
 };
 
-/// Certificates, users, invitations and the audit log.
+/// A node's security state: TLS certificates, users, join invitations and the audit log.
 pub(crate) struct Security {
-    /// The certificates, if the node has TLS.
+    /// The node's certificates, or `None` if TLS is not configured.
     pub(crate) tls: Option<Arc<NodeTls>>,
-    /// The users, once authentication is on.
+    /// The user table, which is present once authentication is enabled.
     pub(crate) users: KnownUsers,
-    /// Hosts on which new nodes may join.
+    /// The hosts from which new nodes may join the cluster.
     pub(crate) invitations: Invitations,
-    /// The audit log.
+    /// The audit log, which records security-relevant calls and denials.
     pub(crate) audit: Arc<Audit>,
     denials: LogRateLimit,
     metrics: Arc<Metrics>,
@@ -51,15 +52,15 @@ impl Security {
         }
     }
 
-    /// Whether the node serves and dials TLS only.
+    /// Returns whether the node requires TLS on all inbound and outbound connections.
     pub(crate) fn requires_tls(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.config.mode == TlsMode::Require)
     }
 
-    /// Decides by this table from now on.
+    /// Starts enforcing the given user table.
     ///
     /// # Errors
-    /// If the node does not require TLS. It must end then.
+    /// Fails if the node doesn't require TLS, in which case it must stop.
     pub(crate) fn enforce(&self, users: Arc<Users>) -> Result<(), Failure> {
         self.users.enforce(users);
         let message = "authentication is on in this cluster, so each node must require TLS; start it with --tls-cert, \
@@ -67,7 +68,7 @@ impl Security {
         if self.requires_tls() { Ok(()) } else { Err(Failure::new(Trouble::Configuration, message)) }
     }
 
-    /// Counts, logs and audits a denial.
+    /// Records a denied call in the metrics, the log and the audit log.
     pub(crate) fn record_denial(&self, port: Port, line: Line, reason: &str) {
         self.metrics.denied(port.name());
         if let Some(unsaid) = self.denials.check() {

@@ -1,6 +1,6 @@
-//! The table of users by which this node decides, and its copy in the data directory.
+//! The user table that this node enforces, and its copy in the data directory.
 //!
-//! Invariant: the node confirms a version only after it enforces it and has synced it.
+//! Invariant: the node acknowledges a version of the table only after it enforces that version and has fsynced it.
 
 use std::{
     collections::BTreeMap,
@@ -21,17 +21,17 @@ use crate::{
     support::{locks::lock, stop::StopSignal},
 };
 
-/// Pause until the next attempt if the disk has no room.
+/// Delay before retrying to store the user table when the disk is full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The users, as far as this node knows them.
+/// This node's copy of the user table, with the per-user rate limiters.
 pub(crate) struct KnownUsers {
-    /// `None` while authentication is off.
+    /// The user table being enforced, or `None` while authentication is disabled.
     enforced: watch::Sender<Option<Arc<Users>>>,
     to_store: watch::Sender<Option<Arc<Users>>>,
-    /// The version on the disk.
+    /// The version of the user table that is stored on disk.
     stored: watch::Sender<u64>,
-    /// Only users with limits have one.
+    /// The rate limiter of each user that has limits configured.
     meters: Mutex<BTreeMap<UserId, Arc<UserRateLimiter>>>,
     files: SmallFiles,
 }
@@ -58,19 +58,19 @@ impl KnownUsers {
         lock(&self.meters).get(&user).cloned()
     }
 
-    /// Has a table stored in the background.
+    /// Schedules a user table to be written to disk in the background.
     pub(crate) fn store(&self, users: Arc<Users>) {
         self.to_store.send_replace(Some(users));
     }
 
-    /// Waits until this version or a newer one is stored.
+    /// Waits until the user table on disk has at least the given version.
     pub(crate) async fn until_stored(&self, version: u64) {
         let mut versions = self.stored.subscribe();
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = versions.wait_for(|stored| *stored >= version).await;
     }
 
-    /// Decides by this table from now on. A user whose limits stay keeps its meter.
+    /// Starts enforcing the given user table. Users whose limits are unchanged keep their rate limiter state.
     pub(super) fn enforce(&self, users: Arc<Users>) {
         let mut meters = lock(&self.meters);
         let mut before = std::mem::take(&mut *meters);
@@ -85,7 +85,8 @@ impl KnownUsers {
         self.enforced.send_replace(Some(users));
     }
 
-    /// Syncs a table that is enforced. False if the disk has no room.
+    /// Writes and fsyncs a user table that is already being enforced. Returns `false` if it could not be stored, for
+    /// example because the disk is full.
     pub(crate) async fn store_now(&self, users: Arc<Users>) -> Result<bool, DiskError> {
         let version = users.version();
         let is_stored = self.files.write(move |files| store_users(files, &users)).await?;
@@ -95,7 +96,7 @@ impl KnownUsers {
         Ok(is_stored)
     }
 
-    /// Stores each new table for as long as the node runs.
+    /// Writes each new user table to disk, retrying while the disk is full. Runs for the lifetime of the node.
     pub(crate) async fn persist_changes(&self, identity: &NodeIdentity, stop: &StopSignal) {
         identity.until_bootstrapped().await;
         let mut tables = self.to_store.subscribe();

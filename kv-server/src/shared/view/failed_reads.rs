@@ -1,7 +1,7 @@
-//! Remembers which nodes recently failed a read that any replica may serve.
+//! Tracks which nodes recently failed a read that any replica may serve.
 //!
-//! A replica that is partitioned from its leader may still respond to this node's pings, but it can't serve bounded
-//! reads. There is at most one entry for each node.
+//! A replica that is partitioned from its leader may still respond to this node's pings, but it can't serve
+//! bounded-staleness reads. There is at most one entry per node.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -9,10 +9,11 @@ use kv_core::types::{NodeId, Time};
 
 use crate::support::locks::lock;
 
-/// How long a node is avoided, as in the client. A read may wait at that node for a second, so this must be far longer.
+/// How long a node is avoided after a failed read, in microseconds. Matches the client's value. A read can wait at that
+/// node for a second, so this must be much longer.
 const AVOIDED_MICROS: u64 = 5_000_000;
 
-/// The time until which each node is avoided.
+/// The nodes that recently failed a read, each with the time until which it is avoided.
 #[derive(Debug, Default)]
 pub(crate) struct FailedReads(Mutex<BTreeMap<NodeId, Time>>);
 
@@ -24,7 +25,7 @@ impl FailedReads {
         avoided.insert(node, now.plus_micros(AVOIDED_MICROS));
     }
 
-    /// Whether other replicas should be tried before `node`.
+    /// Returns whether other replicas should be tried before `node`, because it recently failed a read.
     pub(crate) fn is_avoided(&self, node: NodeId, now: Time) -> bool {
         lock(&self.0).get(&node).is_some_and(|until| now < *until)
     }

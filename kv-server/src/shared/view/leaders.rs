@@ -1,8 +1,8 @@
-//! Remembers which node leads each shard, so that single calls can be forwarded without asking the core first.
+//! Caches which node leads each shard, so that unary calls can be forwarded without consulting the core first.
 //!
-//! If the shard has a replica here, the replica reports each change; a leader that it no longer hears is forgotten, so
-//! that no call waits for a dead node. For other shards the last result counts. Either may be outdated, which costs one
-//! refused request. There is at most one entry for each shard.
+//! If the shard has a local replica, that replica reports every leader change. When it loses contact with the leader,
+//! the entry is removed, so that calls don't wait for a dead node. For other shards, the entry is based on the most
+//! recent response. Either source can be stale, which costs one rejected request. There is at most one entry per shard.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -10,14 +10,14 @@ use kv_core::types::{NodeId, ShardId};
 
 use crate::support::locks::lock;
 
-/// Known leaders, except this node itself.
+/// A cache of each shard's leader, for shards that are led by other nodes.
 #[derive(Debug, Default)]
 pub(crate) struct KnownLeaders {
     known: Mutex<BTreeMap<ShardId, NodeId>>,
 }
 
 impl KnownLeaders {
-    /// A replica here reports that it leads, or whom it knows as the leader.
+    /// Updates the cache with a local replica's report of whether it leads `shard` and which leader it knows.
     pub(crate) fn record_replica_report(&self, shard: ShardId, leads_here: bool, leader: Option<NodeId>) {
         let mut known = lock(&self.known);
         match leader.filter(|_| !leads_here) {
@@ -26,7 +26,7 @@ impl KnownLeaders {
         };
     }
 
-    /// Notes whether a node answered as the leader of a shard that has no replica here.
+    /// Records whether `node` responded as the leader of a shard that has no local replica.
     pub(crate) fn record_response(&self, shard: ShardId, node: NodeId, answered: bool) {
         let mut known = lock(&self.known);
         if answered {
@@ -36,7 +36,7 @@ impl KnownLeaders {
         }
     }
 
-    /// The node that leads the shard, if it is another one.
+    /// Returns the cached leader of `shard`, or `None` if the leader is unknown or is this node.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         lock(&self.known).get(&shard).copied()
     }

@@ -1,4 +1,4 @@
-//! This node's view of the cluster: the newest map, the addresses of peers, and the leaders of shards.
+//! This node's view of the cluster: the latest shard map, peer addresses and shard leaders.
 
 mod failed_reads;
 mod leaders;
@@ -26,23 +26,24 @@ use crate::{
     support::stop::StopSignal,
 };
 
-/// Pause until the next attempt to store the map if the disk has no room.
+/// Delay before retrying to store the shard map when the disk is full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// The cluster as this node sees it.
+/// This node's view of the cluster: the latest shard map, peer addresses and shard leaders.
 pub(crate) struct ClusterView {
     map: watch::Sender<Option<Arc<CheckedMap>>>,
-    /// Members with their configured peer addresses. The map may have others.
+    /// The configured members and their peer addresses. The shard map may list different ones.
     members: BTreeMap<NodeId, String>,
-    /// Whether their ids are only places in `--peers`, which say nothing once there is a map.
+    /// Whether the ids in `members` are just positions in the `--peers` list, which are meaningless once there is a
+    /// shard map.
     are_listed: bool,
-    /// Addresses for peers that the map may lack.
+    /// Peer addresses that may not be in the shard map yet.
     pub(crate) addresses: PeerAddresses,
-    /// Leaders on other nodes.
+    /// The cached leaders of shards that are led by other nodes.
     pub(crate) leaders: KnownLeaders,
-    /// Nodes to avoid for stale and bounded reads.
+    /// Nodes to avoid for stale and bounded reads, because they recently failed such a read.
     pub(crate) failed_reads: FailedReads,
-    /// Says why there is no map yet.
+    /// Provides the reason to report when there is no shard map yet.
     lifecycle: Arc<Lifecycle>,
     files: SmallFiles,
 }
@@ -61,17 +62,17 @@ impl ClusterView {
         }
     }
 
-    /// The map, once there is one.
+    /// Returns the latest shard map, or `None` if the node doesn't have one yet.
     pub(crate) fn map(&self) -> Option<Arc<CheckedMap>> {
         self.map.borrow().clone()
     }
 
-    /// Follows the map.
+    /// Subscribes to changes of the shard map.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<CheckedMap>>> {
         self.map.subscribe()
     }
 
-    /// Replaces the map, and returns the new one. An invalid map is logged and dropped.
+    /// Validates and publishes a new shard map, and returns it. An invalid map is logged and discarded.
     pub(crate) fn publish(&self, map: ShardMap) -> Option<Arc<CheckedMap>> {
         let checked = match self.map() {
             Some(last) => last.followed_by(map),
@@ -83,30 +84,30 @@ impl ClusterView {
         Some(map)
     }
 
-    /// The members in the configuration.
+    /// Returns the ids of the members listed in the node's configuration.
     pub(crate) fn configured_members(&self) -> BTreeSet<NodeId> {
         self.members.keys().copied().collect()
     }
 
-    /// The map.
+    /// Returns the latest shard map.
     ///
     /// # Errors
-    /// If the cluster is not founded yet.
+    /// Fails if the cluster is not bootstrapped yet.
     pub(crate) fn known_map(&self) -> Result<Arc<CheckedMap>, Error> {
         self.map().ok_or_else(|| self.lifecycle.not_bootstrapped())
     }
 
-    /// The version of the map; 0 if there is none yet.
+    /// Returns the version of the latest shard map, or 0 if there is no map yet.
     pub(crate) fn map_version(&self) -> MapVersion {
         self.map.borrow().as_ref().map_or(MapVersion(0), |map| map.map().version)
     }
 
-    /// Number of nodes in the cluster, as far as this one knows.
+    /// Returns the number of nodes in the shard map, or the number of configured members if there is no map yet.
     pub(crate) fn nodes_known(&self) -> usize {
         self.map.borrow().as_ref().map_or(self.members.len(), |map| map.map().nodes.len())
     }
 
-    /// A node's addresses for peers: the configured one, and the one in the map.
+    /// Returns the known peer addresses of a node: its configured address and its address in the shard map.
     pub(crate) fn peer_addresses(&self, peer: NodeId) -> Vec<String> {
         let configured = self.members.get(&peer).filter(|_| !self.are_listed || self.map.borrow().is_none());
         let mut addresses: Vec<_> = configured.cloned().into_iter().collect();
@@ -120,37 +121,38 @@ impl ClusterView {
         addresses
     }
 
-    /// These addresses, and the one that the node has announced itself.
+    /// Returns all addresses at which to try connecting to `peer`: the configured address, the address in the shard
+    /// map, and the address that the peer announced.
     pub(crate) fn addresses_to_dial(&self, peer: NodeId) -> Vec<String> {
         let mut addresses = self.peer_addresses(peer);
         addresses.extend(self.addresses.of(peer).filter(|announced| !addresses.contains(announced)));
         addresses
     }
 
-    /// Whether a node may be off without a fault: it is drained, on its way out or known to be dead, or the founding
-    /// still waits for it.
+    /// Returns whether it is normal for `node` to be offline, because it is drained, leaving or known to be dead, or
+    /// because the cluster is still bootstrapping.
     pub(crate) fn may_be_offline(&self, node: NodeId) -> bool {
         self.map.borrow().as_ref().is_none_or(|map| !map.map().members.standing(node).takes_replicas())
     }
 
-    /// Waits until the map no longer has a node with this incarnation.
+    /// Waits until the shard map no longer contains `node` with the given incarnation.
     pub(crate) async fn until_no_member(&self, node: NodeId, incarnation: Incarnation) {
         let is_gone = |map: &CheckedMap| map.node(node).is_none_or(|known| known.incarnation != incarnation);
         let mut maps = self.map.subscribe();
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = maps.wait_for(|map| map.as_deref().is_some_and(is_gone)).await;
     }
 
-    /// Says that no peer has connected to this node, and what to do.
+    /// Returns a message explaining that no peer has connected to this node, with troubleshooting advice.
     pub(crate) fn no_inbound_peer_message(&self) -> String {
         let usual = "check that address (--peer or --cluster) and firewalls. `kv node list` shows the peers' reasons";
         let advice = self.addresses.loopback_advice.get().map_or(usual, String::as_str);
         format!("no peer has connected to this node at {}; {advice}", self.addresses.own)
     }
 
-    /// Stores each new map for as long as the node runs, so that it begins with that at its next start. The event loop does
-    /// not wait for it, and several changes in a row are stored as one. The map of the founding has version 0 and follows from the
-    /// founding record.
+    /// Writes each new shard map to disk, so that the node starts with it after a restart. Runs for the lifetime of the
+    /// node. The event loop doesn't wait for these writes, and rapid changes are coalesced. The initial map (version 0)
+    /// is not stored, because it can be derived from the bootstrap record.
     pub(crate) async fn persist_changes(&self, identity: &NodeIdentity, stop: &StopSignal) {
         if identity.level < Level::MEMBERS {
             return;

@@ -1,7 +1,8 @@
-//! The addresses that members have announced in their greetings.
+//! The addresses that members announced in their handshakes.
 //!
-//! The map records a new address only while the meta shard has a leader, and that needs connections. These addresses lead
-//! to the peers until then. They are only dialled: no right follows from them.
+//! The shard map can only record a new address while the meta shard has a leader, and electing one requires
+//! connections. Until then, the announced addresses are the way to reach the peers. They are only used for dialling and
+//! don't grant any permission.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,16 +16,16 @@ use crate::{
     support::locks::lock,
 };
 
-/// This node's address for peers, and those that it has heard of others.
+/// This node's own peer address, the configured seed addresses, and the addresses that other members announced.
 #[derive(Debug)]
 pub(crate) struct PeerAddresses {
-    /// The address that this node announces.
+    /// The peer address that this node announces in its handshakes.
     pub(crate) own: String,
-    /// The addresses in `--cluster` and `--join`.
+    /// The seed addresses from the configuration, such as those in `--cluster` and `--join`.
     pub(crate) configured: Vec<String>,
-    /// Set at the start if the node's name has put its port for peers on loopback.
+    /// Troubleshooting advice, set at startup if the node's host name resolved to a loopback address for the peer port.
     pub(crate) loopback_advice: OnceLock<String>,
-    /// At most one for each member.
+    /// The most recent address announced by each member.
     announced: Mutex<BTreeMap<NodeId, String>>,
 }
 
@@ -34,8 +35,8 @@ impl PeerAddresses {
         Self { own, configured: config.seed_addresses(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
     }
 
-    /// Adds to the reason why a new node waits that a name may lead to loopback. Clients on other machines can't ask the
-    /// node that has such a name, so its peers must mention it too.
+    /// Extends the `reason` why a new node is waiting with a hint that a host name may resolve to loopback. Clients on
+    /// other machines can't reach the affected node, so its peers must give the hint too.
     pub(crate) fn with_likely_cause(&self, reason: String) -> String {
         if self.loopback_advice.get().is_some() || !self.configured.iter().any(|address| has_machine_name(address)) {
             return self.with_known_cause(reason);
@@ -43,7 +44,7 @@ impl PeerAddresses {
         format!("{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1")
     }
 
-    /// Adds to the reason only that this node's own name leads to loopback, if it does.
+    /// Appends troubleshooting advice to `reason` if this node's own host name resolves to loopback.
     pub(crate) fn with_known_cause(&self, reason: String) -> String {
         match self.loopback_advice.get() {
             Some(advice) => format!("{reason}; {advice}"),
@@ -51,19 +52,20 @@ impl PeerAddresses {
         }
     }
 
-    /// Notes the address of a member. Builds before 0.1.2 announce none.
+    /// Records the address that `member` announced. An empty address, as sent by builds before 0.1.2, or an oversized
+    /// one is ignored.
     pub(crate) fn record(&self, member: NodeId, address: &str) {
         if (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
             lock(&self.announced).insert(member, address.to_owned());
         }
     }
 
-    /// The address that a member has announced last.
+    /// Returns the address that `member` most recently announced.
     pub(crate) fn of(&self, member: NodeId) -> Option<String> {
         lock(&self.announced).get(&member).cloned()
     }
 
-    /// Forgets the nodes that are no members any more.
+    /// Discards the announced addresses of all nodes that are not in `members`.
     pub(crate) fn retain(&self, members: &BTreeSet<NodeId>) {
         lock(&self.announced).retain(|node, _| members.contains(node));
     }

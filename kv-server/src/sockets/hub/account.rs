@@ -1,8 +1,8 @@
-//! Counts bytes, sockets and streams. A charge ends when it is dropped, so no path can forget to return it.
+//! Resource accounting for bytes, sockets and streams. A charge is released on drop, so no code path can leak it.
 
 use std::{cell::Cell, rc::Rc};
 
-/// The sum of some charges.
+/// A usage counter that holds the sum of all outstanding `Charge`s against it and its child accounts.
 #[derive(Default)]
 pub(crate) struct Account {
     used: Cell<usize>,
@@ -10,7 +10,7 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// An account whose charges also count for this one.
+    /// Creates a child account whose charges also count towards this account.
     pub(crate) fn child(self: &Rc<Self>) -> Rc<Self> {
         Rc::new(Self { used: Cell::new(0), parent: Some(self.clone()) })
     }
@@ -32,7 +32,7 @@ impl Account {
     }
 }
 
-/// An amount that counts for an account.
+/// An amount charged to an `Account`, which is released on drop.
 #[must_use]
 pub(crate) struct Charge {
     account: Rc<Account>,

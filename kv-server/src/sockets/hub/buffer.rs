@@ -1,4 +1,4 @@
-//! The last events of a room, each encoded once for all its sockets.
+//! A buffer of a room's most recent events. Each event is encoded once and shared by all of the room's sockets.
 
 use std::collections::VecDeque;
 
@@ -10,22 +10,24 @@ use crate::sockets::protocol::{Id, events};
 const EVENTS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 1024 * 1024;
 
-/// The place of a reader's cursor, as seen from a buffer.
+/// The position of a reader's cursor relative to a room's event buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CursorLocation {
-    /// The reader's next event has this index.
+    /// The reader's next event is in the buffer, at this index.
     Inside(usize),
-    /// The reader has all events.
+    /// The reader has received all buffered events.
     End,
-    /// The buffer has nothing for the reader yet, but ends at another cursor. Mostly the reader's last server was further on.
+    /// The buffer has no events for the reader yet, but it doesn't end exactly at the reader's cursor. Usually the
+    /// reader came from another server that was further ahead.
     Ahead,
-    /// The cursor is older than the buffer, lies among dropped messages, or is of another history.
+    /// The buffer can't serve the reader: the cursor is older than the buffer, points into a range of dropped messages,
+    /// or belongs to a different history of the topic.
     Outside,
 }
 
-/// Consecutive events, each with the cursor behind it.
+/// A bounded buffer of a room's most recent events, each stored with the cursor that follows it.
 pub(crate) struct Buffer {
-    /// The cursor before the first event.
+    /// The cursor just before the first buffered event.
     start: Cursor,
     events: VecDeque<(Box<str>, Cursor)>,
     bytes: Charge,
@@ -36,7 +38,8 @@ impl Buffer {
         Self { start, events: VecDeque::new(), bytes }
     }
 
-    /// Appends an event. Older ones make room, also down to the buffer's `share` of the memory.
+    /// Appends an event, evicting the oldest events to stay within the buffer's limits and, if given, its memory
+    /// `share` in bytes.
     pub(super) fn push(&mut self, event: Box<str>, behind: Cursor, share: Option<usize>) {
         self.shrink_to(share.unwrap_or(BYTES_MAX).min(BYTES_MAX).saturating_sub(event.len()));
         if self.events.len() == EVENTS_MAX {
@@ -66,7 +69,7 @@ impl Buffer {
         let own = index.checked_sub(1).map_or(self.start, |last| self.events[last].1);
         let is_last = index == self.events.len();
 
-        // A hash of 0 says that the message was gone, which fits any history.
+        // A hash of 0 means that the preceding message was no longer available, which is compatible with any history.
         let is_same_history = own.last_hash == cursor.last_hash || own.last_hash == 0 || cursor.last_hash == 0;
         if own.next == cursor.next && is_same_history {
             return if is_last { CursorLocation::End } else { CursorLocation::Inside(index) };
@@ -74,12 +77,13 @@ impl Buffer {
         if is_last && own.next <= cursor.next { CursorLocation::Ahead } else { CursorLocation::Outside }
     }
 
-    /// Whether the event at this index exceeds an ordinary notification.
+    /// Returns whether the event at `index` is larger than the normal size limit of a notification.
     pub(crate) fn is_large(&self, index: usize) -> bool {
         self.events[index].0.len() > events::NOTIFICATION_BYTES
     }
 
-    /// One notification with the events from this index on, their number, and the cursor behind them.
+    /// Packs the events starting at `index` into one notification. Returns the notification, the number of events in
+    /// it, and the cursor after the last one.
     pub(crate) fn notification_from(&self, index: usize, stream: &Id) -> (String, usize, Cursor) {
         let (notification, count) = events::pack(stream, self.events.range(index..).map(|(event, _)| &**event));
         (notification, count, self.events[index + count - 1].1)

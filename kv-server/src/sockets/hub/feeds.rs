@@ -1,7 +1,7 @@
-//! Reads each room once, however many sockets follow it.
+//! Feeds, which read each room from the cluster once, no matter how many sockets subscribe to it.
 //!
-//! Invariant: a feed never waits for a socket. A socket that falls out of the [buffer](super::buffer) reads the topic
-//! by itself.
+//! Invariant: a feed never waits for a socket. A socket that falls behind the [buffer](super::buffer) reads the topic
+//! directly.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -23,30 +23,32 @@ use crate::sockets::protocol::{
     failure::{Failure, Result},
 };
 
-/// A feed outlives its last socket by this time.
+/// How long a room's feed keeps running after its last subscriber leaves.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A feed starts where its first socket does, if that is at most so many messages before the end.
+/// A new feed starts at its first subscriber's position if that is at most this many messages behind the end of the
+/// topic. Otherwise it starts at the end.
 const START_LAG_MAX: u64 = 128;
-/// A feed reports at most one temporary error in this time.
+/// Minimum interval between two transient errors reported by a room's feed.
 const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The name and the id of a topic. A topic that is created anew has another feed.
+/// Identifies a room by its topic's name and id. A topic that is deleted and recreated has a new id, and so gets a new
+/// feed.
 pub(super) type Room = (String, u64);
 
-/// The shared reader of a room.
+/// The shared reader of a room, which buffers recent events for all subscribed sockets.
 pub(crate) struct Feed {
     pub(crate) buffer: RefCell<Buffer>,
-    /// The last temporary error, with its time.
+    /// The most recently reported transient error, and when it occurred.
     pub(crate) last_error: RefCell<Option<(Instant, Failure)>>,
-    /// The error that has ended the feed.
+    /// The error that terminated the feed, if any.
     pub(crate) fatal_error: OnceCell<Failure>,
-    /// Wakes the followers when one of the fields above changes.
+    /// Wakes the subscribed sockets when `buffer`, `last_error` or `fatal_error` changes.
     pub(crate) changed: Notify,
     followers: Cell<usize>,
     last_follower_left_at: Cell<Instant>,
 }
 
-/// A feed with its task, which ends when this is dropped.
+/// A room's feed and the task that fills it. The task is aborted on drop.
 pub(super) struct RunningFeed {
     feed: Rc<Feed>,
     task: AbortHandle,
@@ -58,7 +60,7 @@ impl Drop for RunningFeed {
     }
 }
 
-/// Keeps a feed running.
+/// A subscriber's reference to a room's feed, which keeps the feed from being evicted as idle.
 pub(crate) struct FeedHandle(Rc<Feed>);
 
 impl FeedHandle {
@@ -83,13 +85,13 @@ impl Drop for FeedHandle {
     }
 }
 
-/// The place of a subscriber in a room, which has only one partition.
+/// Returns a subscriber's cursor in a room. A room has only one partition.
 pub(crate) fn cursor_of(subscriber: &Subscriber) -> Cursor {
     subscriber.position().cursors()[0]
 }
 
 impl Hub {
-    /// Joins the feed of a subscriber's room, and starts that feed if need be.
+    /// Returns a handle to the feed of the subscriber's room, starting the feed if necessary.
     pub(crate) async fn follow(self: &Rc<Self>, topic: &Topic, mut subscriber: Subscriber) -> Result<FeedHandle> {
         let topic_id = subscriber.position().topic_id();
         let room = (topic.name().to_owned(), topic_id);
@@ -105,7 +107,7 @@ impl Hub {
             }
         }
 
-        // Another socket may have started the feed meanwhile.
+        // Another socket may have started the feed in the meantime.
         match self.join(&room) {
             Some(follower) => Ok(follower),
             None => self.start_feed(room, subscriber),
@@ -165,7 +167,8 @@ impl Hub {
             }
             feed.changed.notify_waiters();
 
-            // A batch can exceed the buffer. The sockets get a turn before it pushes out its own first messages.
+            // A batch can be larger than the buffer. Yield so that the sockets can read its first messages before they
+            // are evicted.
             if bytes >= NOTIFICATION_BYTES {
                 bytes = 0;
                 yield_now().await;
@@ -173,7 +176,7 @@ impl Hub {
         }
     }
 
-    /// Ends the feeds that nobody needs, and shortens the others if memory is short.
+    /// Stops idle and failed feeds, and shrinks the buffers of the remaining feeds under memory pressure.
     pub(super) fn evict_and_shrink_feeds(&self) {
         self.end_feeds_idle_for(IDLE_TIMEOUT);
         if let Some(share) = self.feed_share() {

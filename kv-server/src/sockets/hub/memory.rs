@@ -1,11 +1,11 @@
-//! Keeps the server within its memory budget.
+//! Keeps the socket server within its memory budget.
 //!
-//! * Above a half of the budget, the feeds shrink to a quarter of it.
-//! * Above three quarters memory is *tight*: catching up and long messages wait, and blocked sockets are closed.
-//! * At the whole budget memory is *full*: new sockets and calls are refused.
+//! * Above half of the budget, the feeds shrink to a quarter of the budget.
+//! * Above three quarters, memory is *tight*: catch-up reads and large messages wait, and blocked sockets are closed.
+//! * At the full budget, memory is *full*: new sockets and calls are rejected.
 //!
-//! A socket can also hold memory without being blocked, by a long request or by reading slowly. So if memory stays
-//! tight, the sockets that hold most are closed. Their clients resume, and lose nothing.
+//! A socket can also hold memory without being blocked, by sending a large request or by reading slowly. So if memory
+//! stays tight, the sockets that hold the most are closed. Their clients reconnect and resume without losing anything.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -14,7 +14,7 @@ use tokio_websockets::CloseCode;
 
 use super::{Hub, TICK};
 
-/// A socket may be blocked for so long while memory is tight.
+/// How long a socket may stay blocked while memory is tight before it can be closed.
 const BLOCKED_TIMEOUT_WHEN_TIGHT: Duration = Duration::from_secs(5);
 const BLOCKED_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
@@ -27,21 +27,24 @@ impl Hub {
         self.memory.used() >= self.limits.memory_bytes
     }
 
-    /// Waits while memory is tight. Random pauses keep the waiters from coming back at once.
+    /// Waits until memory is no longer tight. The polling interval is jittered, so that waiters don't all resume at the
+    /// same time.
     pub(crate) async fn wait_for_memory(&self) {
         while self.is_memory_tight() {
             sleep(TICK.mul_f64(0.5 + fastrand::f64())).await;
         }
     }
 
-    /// The bytes to which each feed must shrink, if it must.
+    /// Returns the size in bytes to which each feed's buffer must shrink, or `None` if feeds don't need to shrink.
     pub(super) fn feed_share(&self) -> Option<usize> {
         let quarter = self.limits.memory_bytes / 4;
         let must_shrink = self.memory.used() > 2 * quarter && self.feed_memory.used() > quarter;
         must_shrink.then(|| quarter / self.feeds.borrow().len().max(1))
     }
 
-    /// Closes sockets until half of the budget will be free, or none deserves it.
+    /// Closes sockets until memory usage will drop to half of the budget or no candidates remain. Sockets that have
+    /// been blocked for too long go first. If memory has been tight for long enough, the sockets that use the most
+    /// memory follow.
     pub(super) fn free_memory(&self, tight_for: Duration) {
         let blocked_timeout =
             if self.is_memory_full() { BLOCKED_TIMEOUT_WHEN_FULL } else { BLOCKED_TIMEOUT_WHEN_TIGHT };

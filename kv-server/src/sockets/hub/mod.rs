@@ -1,4 +1,5 @@
-//! The state that the sockets of a server share: feeds, tickets, users and memory. All of it lives on one thread.
+//! The state shared by all sockets of a socket server: feeds, tickets, users and memory accounting. All of it lives on
+//! one thread.
 
 pub(super) mod account;
 pub(super) mod buffer;
@@ -33,57 +34,58 @@ use self::{account::Account, socket::Socket, users::User};
 use super::limits::Limits;
 use crate::support::log_rate_limit::LogRateLimit;
 
-/// The hub looks at its memory and its feeds so often.
+/// Interval of the socket server's maintenance task, which checks memory usage and evicts idle feeds.
 const TICK: Duration = Duration::from_millis(500);
-/// It forgets idle users after so many ticks.
+/// Number of maintenance ticks between evictions of idle users.
 const USER_EVICTION_TICKS: u64 = 20;
-/// So many sockets read older messages of rooms at once.
+/// Maximum number of sockets that concurrently read older room messages to catch up.
 const CONCURRENT_CATCH_UPS_MAX: usize = 64;
-/// The topics whose partitions the server remembers. A publish to another topic costs one more read.
+/// Maximum number of topics whose partition metadata is cached. Publishing to an uncached topic costs one extra read.
 const TOPIC_CACHE_CAPACITY: NonZeroUsize = NonZeroUsize::new(20_000).expect("it is not zero");
 
-/// The figures of a socket server.
+/// Statistics of a WebSocket server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Statistics {
-    /// Open sockets.
+    /// Number of open sockets.
     pub sockets: usize,
-    /// Those that have not shown a ticket yet.
+    /// Number of open sockets that have not authenticated with a ticket yet.
     pub anonymous_sockets: usize,
-    /// Those whose clients don't take their frames.
+    /// Number of sockets that are blocked because their clients are not reading.
     pub blocked_sockets: usize,
-    /// Open subscriptions and watches.
+    /// Number of open subscriptions and watches.
     pub streams: usize,
-    /// Those that read the cluster by themselves.
+    /// Number of subscriptions and watches that read from the cluster directly, instead of from a shared room feed.
     pub unshared_streams: usize,
-    /// The rooms that the server follows.
+    /// Number of rooms for which the server is running a shared reader (feed).
     pub feeds: usize,
-    /// The used part of the memory budget.
+    /// Number of bytes of the memory budget in use.
     pub memory_bytes: usize,
-    /// The sockets that were admitted so far.
+    /// Total number of sockets accepted since the server started.
     pub accepted: u64,
-    /// The calls after `hello` so far.
+    /// Total number of calls received after a socket's initial `hello`.
     pub calls: u64,
-    /// The events that were sent so far.
+    /// Total number of events sent to clients.
     pub events: u64,
-    /// The batches that sockets outside a feed's buffer have read so far.
+    /// Total number of batches read from the cluster by sockets that were outside their room's event buffer.
     pub catch_ups: u64,
-    /// The connections, calls and sockets that the server has refused or closed for a limit or a right.
+    /// Total number of connections, calls and sockets that were rejected or closed because of a limit or a missing
+    /// permission.
     pub refusals: u64,
 }
 
-/// The shared state.
+/// The state shared by all sockets of a WebSocket server.
 pub(crate) struct Hub {
     pub(super) client: Client,
     pub(super) limits: Limits,
 
-    /// The sockets by their numbers, and so by their age.
+    /// The open sockets, keyed by sequence number and therefore ordered from oldest to newest.
     sockets: RefCell<BTreeMap<u64, Rc<Socket>>>,
     anonymous: RefCell<BTreeMap<u64, Rc<Socket>>>,
-    /// Wakes its waiters when a socket leaves one of these two maps.
+    /// Notified when a socket is removed from `sockets` or `anonymous`.
     socket_left: Notify,
     users: RefCell<HashMap<String, Rc<User>>>,
-    /// The sockets by the keys of their tickets, and by their numbers.
+    /// The signals that notify sockets of changes to their tickets, keyed by the ticket's key and the socket's number.
     tickets: RefCell<BTreeMap<(Bytes, u64), Rc<tickets::ChangeSignal>>>,
     can_read_tickets: Cell<bool>,
 
@@ -96,7 +98,7 @@ pub(crate) struct Hub {
     feed_memory: Rc<Account>,
     read_permits: Semaphore,
 
-    /// The time by which a drain has asked all sockets to leave.
+    /// The deadline by which all sockets are asked to disconnect. Set when the server starts draining.
     drain_end: OnceCell<Instant>,
     drain_began: Notify,
 
@@ -105,14 +107,15 @@ pub(crate) struct Hub {
     pub(super) events: Cell<u64>,
     pub(super) catch_ups: Cell<u64>,
     refusals: Cell<u64>,
-    /// Strangers have a log limit of their own, so that they can't hide the refusals of users.
+    /// Rate-limits the logging of rejected unauthenticated clients. It is separate so that they can't crowd out the log
+    /// messages about authenticated users.
     anonymous_log: LogRateLimit,
     user_log: LogRateLimit,
     error_log: LogRateLimit,
 }
 
 impl Hub {
-    /// Starts a hub. Its tasks run until their `LocalSet` ends.
+    /// Creates the hub and spawns its background tasks, which run until their `LocalSet` is dropped.
     pub(super) fn start(client: Client, limits: Limits) -> Rc<Self> {
         let memory = Rc::new(Account::default());
         let hub = Rc::new(Self {
@@ -167,12 +170,12 @@ impl Hub {
         }
     }
 
-    /// Whether a load balancer should send new sockets here.
+    /// Returns whether a load balancer should route new connections to this server.
     pub(super) fn is_ready(&self) -> bool {
         self.can_read_tickets.get() && self.drain_end.get().is_none()
     }
 
-    /// Asks all sockets to leave within this time, and waits until all are closed.
+    /// Asks all clients to disconnect within the given time, and waits until all sockets are closed.
     pub(super) async fn drain(&self, within: Duration) {
         self.drain_end.get_or_init(|| Instant::now() + within);
         self.drain_began.notify_waiters();
@@ -181,7 +184,8 @@ impl Hub {
         }
     }
 
-    /// Waits for a drain, and then for a random moment of it, so that the sockets don't move all at once.
+    /// Waits until the server starts draining, and then until a random point in the drain period, so that clients don't
+    /// all reconnect at the same time.
     pub(super) async fn wait_for_drain_turn(&self) {
         loop {
             if let Some(end) = self.drain_end.get() {
@@ -191,7 +195,8 @@ impl Hub {
         }
     }
 
-    /// The topic with this name, which must be valid, and so short.
+    /// Returns a cached handle for the topic `name`. The name must already be validated, which bounds the size of cache
+    /// keys.
     pub(super) fn topic(&self, name: &str) -> Topic {
         self.topics.borrow_mut().get_or_insert_ref(name, || self.client.topic(name)).clone()
     }
@@ -214,7 +219,8 @@ impl Hub {
         }
     }
 
-    /// Logs a refusal, because the nodes' audit knows only the server's own user. `user` is empty for a stranger.
+    /// Counts and logs a rejected socket or call. This is needed because the nodes' audit logs only see the socket
+    /// server's own user. `user` is empty for an unauthenticated client.
     pub(super) fn log_refusal(&self, address: SocketAddr, user: &str, reason: &str) {
         self.refusals.update(|count| count + 1);
         let limit = if user.is_empty() { &self.anonymous_log } else { &self.user_log };
