@@ -297,7 +297,7 @@ export class Calls implements Listener {
     this.throwIfEnded(call.signal);
     if (isTooLate(call) || yieldsToNewerPut(call, hello)) throw this.#timedOut(call);
     if (isWrite(call) && call.user !== this.#user) {
-      throw new KvError("Denied", "the new ticket names another user than the write's");
+      throw new KvError("Denied", "the new ticket names another user than the one who sent the write");
     }
 
     const request = pack(call, hello);
@@ -313,7 +313,7 @@ export class Calls implements Listener {
     // An oversized request would make the server close the socket. A UTF-16 code unit takes at most three bytes in
     // UTF-8, so most requests need not be encoded to check their size.
     if (3 * text.length > limits.request_bytes && toBytes(text).length > limits.request_bytes) {
-      throw new KvError("Invalid", `the request is longer than the server's ${limits.request_bytes} bytes; send less`);
+      throw new KvError("Invalid", `the request is larger than the server's ${limits.request_bytes} bytes; send less`);
     }
 
     if (call.receiver && !this.receivers.has(call.receiver)) {

@@ -114,7 +114,7 @@ export class Connection {
    * a slow cluster.
    */
   probe(withinMs: number): void {
-    const reason = "the connection has fallen silent";
+    const reason = "the connection is unresponsive";
     if (this.#deadlines.has(reason) || this.#next === "long") return;
 
     // No stream uses the id of the `hello` request, so this only triggers a response.
@@ -264,7 +264,7 @@ export class Connection {
 
   #heard(): void {
     this.#expectNothing();
-    this.giveUpAfter(SILENCE_MS, "the server has fallen silent");
+    this.giveUpAfter(SILENCE_MS, "the server is unresponsive");
   }
 
   #expectNothing(): void {

@@ -61,5 +61,5 @@ export function unknownOutcome(cause: unknown): OutcomeUnknown {
   if (cause instanceof OutcomeUnknown) return cause;
 
   const { kind, message } = cause instanceof KvError ? cause : new KvError("Aborted", "the call was aborted");
-  return new OutcomeUnknown(kind, `${message} (the write may have taken effect; read before you repeat it)`, { cause });
+  return new OutcomeUnknown(kind, `${message} (the write may have taken effect; read before you retry)`, { cause });
 }

@@ -14,7 +14,7 @@ const user: Rule = (value, name) => {
 };
 
 const topics = listOf((value, name) => {
-  check(/^([\w.-]{1,128}\*?|\*)$/.test(text(value, name)), name, "a topic's name, or its beginning and a *");
+  check(/^([\w.-]{1,128}\*?|\*)$/.test(text(value, name)), name, "a topic's name, or a prefix followed by *");
   return value;
 });
 

@@ -111,7 +111,9 @@ def chunks_of(source: Source) -> Iterator[Data]:
         while (chunk := source.read(READ_BYTES)) not in (b"", ""):
             yield chunk
     elif isinstance(source, Mapping | Set):
-        raise TypeError(f"a blob is bytes, a file or chunks in order, not a {type(source).__name__}; encode it first")
+        raise TypeError(
+            f"a blob must be bytes, a file or chunks in order, not a {type(source).__name__}; encode it first"
+        )
     else:
         yield from source
 

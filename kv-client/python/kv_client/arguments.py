@@ -81,7 +81,7 @@ class Tls:
         if self.cert is not None:
             return ca, (os.path.abspath(self.cert), os.path.abspath(self.key or self.cert))
         if self.key is not None:
-            raise Invalid("Tls has a key and no cert; give both")
+            raise Invalid("Tls has a key but no cert; give both")
         return ca, None
 
 
@@ -133,7 +133,9 @@ def pairs_of(items: Iterable[tuple[T, T]]) -> list[tuple[T, T]]:
     pairs = []
     for pair in listed(items):
         if not isinstance(pair, tuple) and isinstance(pair, Data | Mapping | Set):
-            raise TypeError(f"an item is a pair, not a {type(pair).__name__}; give {{key: value}} or [(key, value)]")
+            raise TypeError(
+                f"an item must be a pair, not a {type(pair).__name__}; give {{key: value}} or [(key, value)]"
+            )
         key, value = pair
         pairs.append((key, value))
     return pairs
@@ -143,13 +145,13 @@ def check_has_run(result: object, argument: object) -> None:
     """Raises `TypeError` if a callback returned a coroutine or generator instead of doing its work on `argument`."""
     if isinstance(result, CoroutineType):
         result.close()
-        raise TypeError("the function has returned a coroutine, which nobody would run; await it, with kv_client.aio")
+        raise TypeError("the function returned a coroutine, which nobody would run; await it, with kv_client.aio")
 
     # A generator that only yields results the callback has already computed is harmless.
     if isinstance(result, GeneratorType | AsyncGeneratorType):
         frame = result.gi_frame if isinstance(result, GeneratorType) else result.ag_frame
         if frame and any(variable is argument for variable in frame.f_locals.values()):
-            raise TypeError("the function has returned a generator, which nobody would run; use a loop without `yield`")
+            raise TypeError("the function returned a generator, which nobody would run; use a loop without `yield`")
 
 
 def native_condition(if_revision: Condition | None) -> int | None:
@@ -166,8 +168,8 @@ def native_start(start: Start) -> str | int | tuple[float]:
     """Converts a topic position to the native module's representation."""
     if isinstance(start, datetime):
         if start.utcoffset() is None:
-            raise Invalid("the time has no zone; give one, as in datetime.now(UTC)")
+            raise Invalid("the datetime has no time zone; give one, as in datetime.now(UTC)")
         return (start.timestamp(),)
     if not isinstance(start, str | int):
-        raise TypeError(f"a start is a str, an offset or a datetime, not {type(start).__name__}")
+        raise TypeError(f"a start must be a str, an offset or a datetime, not {type(start).__name__}")
     return start

@@ -29,7 +29,7 @@ class _HasValue:
         try:
             return self.value.decode()
         except UnicodeDecodeError as error:
-            raise Invalid("the value is no UTF-8; `value` has its bytes") from error
+            raise Invalid("the value is not valid UTF-8; `value` has its bytes") from error
 
     def json(self) -> Any:
         """Parses the value as JSON. Raises `Invalid` if it is not valid JSON."""
@@ -38,13 +38,13 @@ class _HasValue:
         try:
             return json.loads(self.value)
         except (ValueError, RecursionError) as error:
-            raise Invalid(f"the value is no JSON: {error}") from error
+            raise Invalid(f"the value is not valid JSON: {error}") from error
 
     def number(self) -> int:
         """Parses the value as a counter. Raises `Invalid` if it is not a 64-bit decimal integer."""
         if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", self.value) and -(2**63) <= int(self.value) < 2**63:
             return int(self.value)
-        raise Invalid("the value is no whole number of 64 bits, written as in 17 or -5")
+        raise Invalid("the value is not a 64-bit whole number such as 17 or -5")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Receipt(Generic[_Revision]):
         if self._knowledge == "not asked":
             raise Invalid("the write did not ask for the previous entry; add return_previous=True")
         if self._knowledge == "forgotten":
-            raise HistoryLost("the write is done, but the shard has forgotten the previous entry")
+            raise HistoryLost("the write is done, but the shard no longer has the previous entry")
         return entry_of(self._previous)
 
 

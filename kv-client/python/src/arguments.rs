@@ -48,7 +48,7 @@ argument!(Value, |object| bytes_of(object, "a value", VALUE_BYTES_MAX));
 /// A string argument, such as a name or a token.
 pub(crate) struct Text(pub(crate) String);
 argument!(Text, |object| {
-    let text = object.cast::<PyString>().map_err(|_| wrong_type(object, "a name or a text is a str"))?;
+    let text = object.cast::<PyString>().map_err(|_| wrong_type(object, "a name or text must be a str"))?;
     let text = utf8_of(text)?;
     check_size("a text", text.len(), VALUE_BYTES_MAX)?;
     Ok(text.to_owned())
@@ -78,7 +78,7 @@ argument!(Consistency, |object| {
     match utf8_of(word)? {
         "linearizable" => Ok(kv_client::Consistency::Linearizable),
         "stale" => Ok(kv_client::Consistency::Stale),
-        _ => Err(Error::invalid("a consistency is 'linearizable', 'stale', or the greatest age as a time").into()),
+        _ => Err(Error::invalid("consistency must be 'linearizable', 'stale', or a maximum age as a duration").into()),
     }
 });
 
@@ -88,7 +88,7 @@ pub(crate) struct Durability(pub(crate) kv_client::Durability);
 argument!(Durability, |object| match object.extract::<Text>()?.0.as_str() {
     "sync" => Ok(kv_client::Durability::Sync),
     "async" => Ok(kv_client::Durability::Async),
-    _ => Err(Error::invalid("a durability is 'sync' or 'async'").into()),
+    _ => Err(Error::invalid("durability must be 'sync' or 'async'").into()),
 });
 
 impl Unsigned {
@@ -126,7 +126,7 @@ impl<Builder> BuilderExt for Builder {}
 /// means that the key must be absent, and `None` that the write is unconditional.
 pub(crate) fn condition(if_absent: bool, if_revision: Option<Unsigned>) -> Result<Option<Revision>, Error> {
     match (if_absent, if_revision) {
-        (true, Some(_)) => Err(Error::invalid("if_absent and if_revision exclude each other; give one")),
+        (true, Some(_)) => Err(Error::invalid("if_absent and if_revision are mutually exclusive; give only one")),
         (true, None) => Ok(Some(Revision(0))),
         (false, revision) => Ok(revision.map(Unsigned::revision)),
     }
@@ -134,7 +134,7 @@ pub(crate) fn condition(if_absent: bool, if_revision: Option<Unsigned>) -> Resul
 
 pub(crate) fn check_one_ttl(ttl: Option<Time>, keep_ttl: bool) -> Result<(), Error> {
     if keep_ttl && ttl.is_some() {
-        return Err(Error::invalid("ttl and keep_ttl exclude each other; give one"));
+        return Err(Error::invalid("ttl and keep_ttl are mutually exclusive; give only one"));
     }
     Ok(())
 }
@@ -151,7 +151,7 @@ pub(crate) fn items_of<'py, T: FromPyObjectOwned<'py>>(
         let item: T = item.extract().map_err(Into::into)?;
         bytes += size_of(&item) + ITEM_BYTES;
         if bytes > ARGUMENT_BYTES_MAX {
-            return Err(Error::invalid("the items of this call have more than 256 MiB; divide it").into());
+            return Err(Error::invalid("the items of this call exceed 256 MiB; split the call").into());
         }
         items.push(item);
     }
@@ -173,7 +173,7 @@ fn bytes_of(object: &Bound<'_, PyAny>, what: &str, bytes_max: usize) -> PyResult
         check_size(what, object.getattr("nbytes")?.extract()?, bytes_max)?;
         copy(object.call_method0("tobytes")?.cast::<PyBytes>()?.as_bytes())
     } else {
-        Err(wrong_type(object, &format!("{what} is bytes, bytearray, memoryview or str")))
+        Err(wrong_type(object, &format!("{what} must be bytes, bytearray, memoryview or str")))
     }
 }
 
@@ -189,7 +189,7 @@ fn utf8_of<'a>(text: &'a Bound<'_, PyString>) -> PyResult<&'a str> {
 }
 
 fn duration_of(object: &Bound<'_, PyAny>) -> PyResult<Duration> {
-    const EXPECTED: &str = "a time is a number of seconds or a timedelta";
+    const EXPECTED: &str = "a duration must be a number of seconds or a timedelta";
 
     // Python treats `True` as 1, but a bool here is more likely a misplaced flag.
     if object.is_instance_of::<PyBool>() {
@@ -203,13 +203,15 @@ fn duration_of(object: &Bound<'_, PyAny>) -> PyResult<Duration> {
     };
 
     let duration = duration.filter(|duration| *duration <= TIME_MAX);
-    duration.ok_or_else(|| Error::invalid("a time is at least 0 and at most 100 years; give None for no time").into())
+    duration.ok_or_else(|| {
+        Error::invalid("a duration must be at least 0 and at most 100 years; give None for no limit").into()
+    })
 }
 
 fn number_of<T>(object: &Bound<'_, PyAny>, extracted: PyResult<T>, range: &str) -> PyResult<T> {
     let is_no_number = |error: &PyErr| error.is_instance_of::<PyTypeError>(object.py());
     if object.is_instance_of::<PyBool>() || extracted.as_ref().is_err_and(is_no_number) {
-        return Err(wrong_type(object, "a whole number is an int"));
+        return Err(wrong_type(object, "a whole number must be an int"));
     }
     extracted.map_err(|_| Error::invalid(format!("the number is out of bounds; give one {range}")).into())
 }

@@ -137,7 +137,7 @@ impl Upload {
         Ok(Call::with_bytes(chunk.0.len(), async move {
             if upload.chunks.send(Some(chunk.0)).await.is_err() {
                 upload.result.clone().await?;
-                return Err(Error::invalid("the blob is committed already"));
+                return Err(Error::invalid("the blob is already committed"));
             }
             Ok(None::<bool>)
         }))

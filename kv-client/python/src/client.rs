@@ -118,7 +118,7 @@ impl Client {
         let has_cluster = !self.is_in_memory();
         Ok(Call::done(async move {
             if has_cluster {
-                let late = || Error::new(ErrorKind::Unavailable, "no node has answered in time; check the addresses");
+                let late = || Error::new(ErrorKind::Unavailable, "no node answered in time; check the addresses");
                 with_timeout(timeout, client.cluster_id()).await.ok_or_else(late)??;
             }
             Ok(())

@@ -29,7 +29,7 @@ pub(crate) fn verdict_of(name: &str, time: Time) -> Result<Verdict> {
         "release" => Ok(Verdict::Release),
         "retry_after" => Ok(Verdict::RetryAfter(time.0)),
         "extend" => Ok(Verdict::Extend(time.0)),
-        _ => Err(Error::invalid("there is no such verdict")),
+        _ => Err(Error::invalid("unknown way to settle a delivery")),
     }
 }
 

@@ -31,7 +31,7 @@ impl Error {
     }
 
     pub(crate) fn panicked() -> Self {
-        Self::new(ErrorKind::Internal, "the client has panicked; please report this").with_unknown_outcome("")
+        Self::new(ErrorKind::Internal, "the client panicked; please report this").with_unknown_outcome("")
     }
 
     /// Marks the error's outcome as unknown, meaning that the call may have taken effect, and appends `remark` to the

@@ -187,7 +187,7 @@ pub(crate) fn delete_many(client: &Client, keys: &Bound<'_, PyList>, timeout: Op
 /// Rejects a batch that contains an empty key. The Rust client would only reject that key after writing others.
 fn check_none_is_empty<'a>(mut keys: impl Iterator<Item = &'a bytes::Bytes>) -> Result<()> {
     if keys.any(|key| key.is_empty()) {
-        return Err(Error::invalid("one of the keys is empty; a key has at least 1 byte"));
+        return Err(Error::invalid("one of the keys is empty; a key must have at least 1 byte"));
     }
     Ok(())
 }
@@ -216,7 +216,9 @@ async fn write_all<What>(mut writes: impl Iterator<Item = Change<What>>) -> Resu
 
     match failure {
         None => Ok(changed),
-        Some(error) if is_unknown || changed > 0 => Err(error.with_unknown_outcome("; other keys may be written")),
+        Some(error) if is_unknown || changed > 0 => {
+            Err(error.with_unknown_outcome("; other keys may have been written"))
+        }
         Some(error) => Err(error),
     }
 }

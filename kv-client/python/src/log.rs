@@ -65,7 +65,7 @@ impl Log {
     pub(crate) fn take(&self) -> Vec<String> {
         let PendingWarnings { mut warnings, missed } = std::mem::take(&mut *locked(&self.unread));
         if missed > 0 {
-            warnings.push_front(format!("{missed} earlier warnings of the client are left out"));
+            warnings.push_front(format!("{missed} earlier client warnings were dropped"));
         }
         warnings.into()
     }

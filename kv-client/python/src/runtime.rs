@@ -106,8 +106,7 @@ impl Runtime {
         let permit = Permit { runtime: self, bytes };
 
         if earlier_calls >= CALLS_MAX || earlier_bytes + bytes > ARGUMENT_BYTES_MAX {
-            let message =
-                format!("this process has {CALLS_MAX} calls or 256 MiB under way; wait until some have ended");
+            let message = format!("this process has {CALLS_MAX} calls or 256 MiB in flight; wait for some to finish");
             return Err(Error::new(ErrorKind::Overloaded, message));
         }
         Ok(permit)

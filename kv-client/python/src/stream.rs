@@ -171,7 +171,7 @@ impl Stream {
             let news = changes.wait_for(|buffer| !buffer.items.is_empty() || buffer.end.is_some()).map(drop);
             with_timeout(time, news)
                 .await
-                .ok_or_else(|| Error::new(ErrorKind::Timeout, "nothing has come in time; read on"))
+                .ok_or_else(|| Error::new(ErrorKind::Timeout, "nothing arrived in time; you can keep reading"))
         }))
     }
 

@@ -93,7 +93,7 @@ fn choice_of(operations: &str) -> Result<fn(Failure) -> Failure> {
         "writes" => Failure::writes,
         _ => {
             let known = "gets, puts, deletes, renewals, increments, transactions, scans, watches or writes";
-            return Err(Error::invalid(format!("`only` is one of {known}")));
+            return Err(Error::invalid(format!("`only` must be one of {known}")));
         }
     })
 }

@@ -194,7 +194,7 @@ fn when_full_of(word: &str) -> Result<WhenFull> {
     match word {
         "refuse" => Ok(WhenFull::Refuse),
         "drop_oldest" => Ok(WhenFull::DropOldest),
-        _ => Err(Error::invalid("when_full is 'refuse' or 'drop_oldest'")),
+        _ => Err(Error::invalid("when_full must be 'refuse' or 'drop_oldest'")),
     }
 }
 

@@ -105,7 +105,9 @@ impl Action {
 
     fn add_to_run(&self, txn: &Txn, client: &Client) -> Result<()> {
         match self {
-            Self::Require(..) | Self::Get(_) => return Err(Error::invalid("a function reads its keys by `get`")),
+            Self::Require(..) | Self::Get(_) => {
+                return Err(Error::invalid("a transaction function must read its keys with `get`"));
+            }
             Self::Put { key, value, ttl: Some(ttl), .. } => txn.put_with_ttl(key, value.clone(), ttl.0),
             Self::Put { key, value, keeps_ttl: true, .. } => txn.put_keeping_ttl(key, value.clone()),
             Self::Put { key, value, .. } => txn.put(key, value.clone()),

@@ -108,7 +108,7 @@ impl Waiter {
     fn start(&self, call: &Call) -> Result<u64> {
         let inbox = self.0.get()?;
         let permit = self.0.runtime.admit(call.argument_bytes)?;
-        let work = locked(&call.work).take().ok_or_else(|| Error::invalid("this call has started already"))?;
+        let work = locked(&call.work).take().ok_or_else(|| Error::invalid("this call has already started"))?;
 
         let mut calls = locked(&inbox.calls);
         calls.last_number += 1;

@@ -101,7 +101,7 @@ class Upload:
         is_forgotten = error_type is None and not self._is_ended
         self.abort()
         if is_forgotten:
-            warn("the upload has stored nothing, since its block ended without commit(); call commit() or abort()")
+            warn("the upload stored nothing, since its block ended without commit(); call commit() or abort()")
 
 
 class Bucket:
@@ -167,7 +167,7 @@ class Bucket:
 
 def _view_of(data: Data) -> memoryview:
     if not isinstance(data, Data):
-        raise TypeError(f"a chunk is bytes, bytearray, memoryview or str, not {type(data).__name__}")
+        raise TypeError(f"a chunk must be bytes, bytearray, memoryview or str, not {type(data).__name__}")
     try:
         view = memoryview(data.encode() if isinstance(data, str) else data)
     except UnicodeEncodeError:

@@ -133,10 +133,10 @@ class Lock:
         `timeout`, for compatibility with redis-py.
         """
         if not isinstance(blocking, bool):
-            raise TypeError("blocking is True or False; give a time as timeout=")
+            raise TypeError("blocking must be True or False; give a time as timeout=")
         waits = [wait for wait in (None if blocking else 0, timeout, blocking_timeout) if wait not in (None, -1)]
         if len(waits) > 1:
-            raise Invalid("blocking=False, timeout and blocking_timeout exclude each other; give one")
+            raise Invalid("blocking=False, timeout and blocking_timeout are mutually exclusive; give only one")
 
         if waits:
             self._is_used_as_holder = True
@@ -204,7 +204,7 @@ class Lock:
         holds = self._holds.copy()
         hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)
         if hold is None or hold.is_released:
-            raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
+            raise Invalid("this object does not hold the lock; release the one whose acquire() succeeded")
 
         if caller() not in holds and self._has_lost_against(hold):
             raise Invalid(
@@ -253,7 +253,7 @@ class Lock:
             with suppress(KvError):
                 hold.release()
         elif hold.is_released_by_another and owner is caller():
-            raise Conflict(f"the lock {self._name!r} was lost inside its block: another thread or task has released it")
+            raise Conflict(f"the lock {self._name!r} was lost inside its block: another thread or task released it")
         else:
             hold.release()
 

@@ -67,7 +67,7 @@ class Worker:
         options: dict[str, Any],
     ) -> None:
         if not callable(handler) or inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-            raise TypeError("a handler is a function of one job, without `yield`")
+            raise TypeError("a handler must be a function of one job, without `yield`")
         if inspect.iscoroutinefunction(handler) and not RUNS_COROUTINES:
             raise TypeError("the handler is a coroutine function; use kv_client.aio for those")
 
@@ -98,7 +98,7 @@ class Worker:
         terminate it.
         """
         if self._native is not None:
-            raise Invalid("a worker runs once; make a new one")
+            raise Invalid("a worker can run only once; make a new one")
         self._native, events = _native.work(self._client, *self._names, **self._options)
         if self._is_stopped:
             self.stop()
@@ -149,7 +149,7 @@ class Worker:
                     running.cancel()
                 case ("end", numbers):
                     return Worked(*numbers)
-        raise Internal("the worker has ended without a result; please report this")
+        raise Internal("the worker exited without a result; please report this")
 
     def _check_progress(self) -> None:
         """Raises `Timeout` if hung handlers prevent the worker from making progress.
@@ -171,7 +171,7 @@ class Worker:
         is_idle = options["until_idle"] is not None and now - self._last_end > _seconds(options["until_idle"])
         if is_full or is_idle or self._started_count == options["limit"]:
             raise Timeout(
-                f"the worker of {self._names[0]!r} has ended, since all its running handlers hang beyond their `hold`; "
+                f"the worker of {self._names[0]!r} stopped, since all its running handlers hang beyond their `hold`; "
                 "restart the process, and give the handler's calls a timeout. No job is lost"
             )
 

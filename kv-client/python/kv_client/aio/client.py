@@ -80,9 +80,9 @@ class Client:
             if not url.strip():
                 raise Invalid("there is no address; give a URL such as kv://host:7101, or set KV_ENDPOINTS")
         if not isinstance(url, str):
-            raise TypeError(f"url is a str such as kv://host1:7101,host2:7101, not {type(url).__name__}")
+            raise TypeError(f"url must be a str such as kv://host1:7101,host2:7101, not {type(url).__name__}")
         if not isinstance(tls, Tls | None):
-            raise TypeError(f"tls is a kv_client.Tls, not {type(tls).__name__}")
+            raise TypeError(f"tls must be a kv_client.Tls, not {type(tls).__name__}")
 
         caches: list[tuple[Data, int]] = list(dict(near_cache or {}).items())
         files = None if tls is None else tls._files()

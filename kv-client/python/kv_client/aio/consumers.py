@@ -129,7 +129,7 @@ class Consumer:
             if self._is_closed:
                 return None
             if not has_claimed:
-                raise Timeout("no message has come in time; read on")
+                raise Timeout("no message arrived in time; you can keep reading")
 
         self._in_hand = {hash(caller()): taken[0]._native.custody()}
         return self._track(taken)[0]
@@ -235,7 +235,7 @@ class Consumer:
         if ids and len(await self._group.extend(ids, self._visibility)) < len(ids):
             self._has_warned = True
             warn(
-                "the loop waits beside an unsettled job, which stays hidden while any variable refers to it; "
+                "the loop is waiting with an unsettled job, which stays hidden while any variable refers to it; "
                 "call ack, fail or retry_after for each job, or use Topic.worker for several at once"
             )
 

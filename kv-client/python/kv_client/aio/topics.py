@@ -83,7 +83,7 @@ class Topic:
         A batch holds 1 to 128 messages, with a total size of at most 2 MiB.
         """
         if isinstance(values, Mapping):
-            raise TypeError("a batch is a list of messages, and a dict would give only its keys; encode it first")
+            raise TypeError("a batch must be a list of messages, and a dict would give only its keys; encode it first")
         call = _native.publish(self._client, self.name, listed(values), key=key, delay=delay, id=id, timeout=timeout)
         return Published(*await run(call))
 

@@ -65,5 +65,5 @@ async def _call(function: Callable[[Txn], Awaitable[T]], txn: Txn) -> T:
 
     check_has_run(result, txn)
     if isinstance(result, Transaction):
-        raise TypeError("the function has returned a Transaction, which nobody would run; write through its argument")
+        raise TypeError("the function returned a Transaction, which nobody would run; write through its argument")
     return result

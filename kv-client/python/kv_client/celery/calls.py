@@ -216,11 +216,13 @@ class Calls:
         if has_succeeded:
             settlement.report_late(result)
         elif isinstance(result, KvError) and result.may_pass:
-            logger.warning("a settlement in %s has failed, and is repeated: %s", settlement.topic.name, result)
+            logger.warning("a settlement in %s failed, and will be retried: %s", settlement.topic.name, result)
             self.settle(settlement.topic, settlement.verdict, settlement.pause, settlement.deliveries, is_repeated=True)
             self._paused_until = time.monotonic() + PAUSE_SECS
         elif not isinstance(result, NotFound):
-            logger.error("a settlement in %s has failed, so its tasks come again: %s", settlement.topic.name, result)
+            logger.error(
+                "a settlement in %s failed, so its tasks will be redelivered: %s", settlement.topic.name, result
+            )
 
     def flush(self) -> None:
         """Sends all outstanding settlements and waits for them. A settlement that fails here is not retried."""
@@ -244,5 +246,5 @@ class Calls:
                 pass
             except KvError as error:
                 logger.warning(
-                    "a settlement in %s has failed, so its tasks may come again: %s", settlement.topic.name, error
+                    "a settlement in %s failed, so its tasks may be redelivered: %s", settlement.topic.name, error
                 )

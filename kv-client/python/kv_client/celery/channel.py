@@ -343,4 +343,4 @@ def _declare_dead(queue: str, delivery: Delivery, reason: str) -> None:
         # Clusters below feature level 4 reject this. There, the message is redelivered until it runs out of attempts.
         pass
     except KvError as error:
-        logger.warning("that message comes again, since it can't be declared dead: %s", error)
+        logger.warning("that message will be redelivered, since it can't be declared dead: %s", error)

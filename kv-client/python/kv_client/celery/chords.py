@@ -152,7 +152,7 @@ class Chords:
             except KvError:
                 raise
             except Exception:
-                logger.exception("the task %s can't be counted for its chord; a worker tries again", task_id)
+                logger.exception("the task %s can't be counted for its chord; a worker will retry", task_id)
         return self._swept_until is not None
 
     def _count(self, chord: str, place: str, part: bytes | str) -> bool:

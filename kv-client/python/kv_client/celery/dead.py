@@ -78,6 +78,6 @@ def _fail(request: Any, topic: str, dead: Message) -> bool:
         if isinstance(backend, DisabledBackend) or backend.get_state(request.id) != states.SUCCESS:
             backend.mark_as_failure(request.id, MaxRetriesExceededError(text), request=request)
     except Exception:
-        logger.exception("the failure of the task %s can't be recorded for now; a worker tries again", request.id)
+        logger.exception("the failure of the task %s can't be recorded for now; a worker will retry", request.id)
         return False
     return True

@@ -73,7 +73,7 @@ class Declarations:
                 write()
         except DiskFull as error:
             if queue not in self.postponed:
-                logger.warning("the queue %r will be declared when the disk has room: %s", queue, error)
+                logger.warning("the queue %r will be declared when the disk has free space: %s", queue, error)
             self.postponed.add(queue)
 
     def bind(self, binding: Binding) -> None:

@@ -124,7 +124,9 @@ class Queues:
     def needing_room(self) -> Iterator[None]:
         """Raises `DiskFull` immediately while the disk is known to be full, so that writes don't wait for a timeout."""
         if self._found_full_at is not None and time.monotonic() < self._found_full_at + FULL_DISK_PAUSE_SECS:
-            raise DiskFull("the cluster's disk was full a moment ago, so nothing was stored; make room, and try again")
+            raise DiskFull(
+                "the cluster's disk was full a moment ago, so nothing was stored; free some space, and try again"
+            )
 
         try:
             if self._found_full_at is not None:
@@ -313,7 +315,7 @@ class Queues:
         if not tasks:
             self._delete_topic(queue)
         elif _is_private(queue):
-            logger.warning("the queue %r is deleted with %d messages, since its only consumer has ended", queue, tasks)
+            logger.warning("the queue %r is deleted with %d messages, since its only consumer has exited", queue, tasks)
             self._delete_topic(queue)
         else:
             logger.warning("the queue %r has no consumer, and keeps its %d messages for the next one", queue, tasks)

@@ -144,7 +144,7 @@ class Transport(virtual.Transport):
         is_last_look = False
         while not self._deliver_one():
             if is_last_look:
-                raise TimeoutError("no message has come in time")
+                raise TimeoutError("no message arrived in time")
             self._keep_up()
 
             left = _TICK_SECS if end is None else max(end - time.monotonic(), 0)
@@ -205,7 +205,7 @@ class Transport(virtual.Transport):
                 self.declarations.restore_lost()
                 self._sweep()
             except KvError as error:
-                logger.warning("temporary queues, chords and dead tasks can't be tended for now: %s", error)
+                logger.warning("temporary queues, chords and dead tasks can't be maintained for now: %s", error)
                 pause = FULL_DISK_PAUSE_SECS if isinstance(error, DiskFull) else _TICK_SECS
                 self._paused_until = time.monotonic() + pause
 

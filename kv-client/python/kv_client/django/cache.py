@@ -85,7 +85,7 @@ class Cache(BaseCache):
         `False`.
         """
         if nx and xx:
-            raise ValueError("nx and xx exclude each other; give one of them")
+            raise ValueError("nx and xx are mutually exclusive; give only one")
         if nx:
             return self.add(key, value, timeout, version)
 
@@ -152,7 +152,7 @@ class Cache(BaseCache):
         if entry is None and not ignore_key_check:
             raise ValueError(f"Key {key!r} not found")
         if entry is not None and not is_counter(entry):
-            raise TypeError(f"the value of {key!r} is no int of 64 bits, so it can't be incremented")
+            raise TypeError(f"the value of {key!r} is not a 64-bit int, so it can't be incremented")
 
         # If the key has just expired or been deleted, the increment recreates it. The new key must not outlive the old
         # one or become permanent.
@@ -351,7 +351,7 @@ class Cache(BaseCache):
         except KvError as error:
             if not (self._ignores_outages and error.may_pass) or is_session(key):
                 raise
-            _log.warning("a call of the cache has failed, and IGNORE_EXCEPTIONS is set: %s", error)
+            _log.warning("a cache call failed, and IGNORE_EXCEPTIONS is set: %s", error)
 
     @contextmanager
     def _patience(self, key: str) -> Iterator[float | None]:

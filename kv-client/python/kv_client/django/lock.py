@@ -131,7 +131,7 @@ class Lock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise LockError(f"another holds the lock {self.name!r}; try again, or wait longer")
+            raise LockError(f"another client holds the lock {self.name!r}; try again, or wait longer")
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -156,7 +156,9 @@ class Lock:
             with suppress(Conflict):
                 yield entry.revision
                 return
-        raise LockNotOwnedError(f"the lock {self.name!r} has expired, or was released or deleted; another may hold it")
+        raise LockNotOwnedError(
+            f"the lock {self.name!r} has expired, or was released or deleted; another client may hold it"
+        )
 
 
 def _value_of(token: str | bytes) -> bytes:

@@ -32,7 +32,7 @@ def url_of(location: str | Sequence[str]) -> str:
             queries.add(f"?{query}")
 
     if len(users) > 1 or len(queries) > 1:
-        raise ImproperlyConfigured("the URLs of LOCATION differ in their users or options; give all the same")
+        raise ImproperlyConfigured("the URLs of LOCATION differ in their users or options; make them match")
     return "".join(["kv://", *users, ",".join(nodes), *queries])
 
 

@@ -100,7 +100,7 @@ class BlobFile(AbstractBufferedFile):
         may_be_incomplete = binary is layers[0]
         if binary.loc == 0 or (may_be_incomplete and self.fs.isfile(self.path)):
             raise ValueError(
-                f"kvblob://{self.path} is still open and may lack data, so its transaction has stored nothing; "
+                f"kvblob://{self.path} is still open and may be missing data, so its transaction has stored nothing; "
                 "close the file inside the transaction"
             )
         if may_be_incomplete:
@@ -157,7 +157,7 @@ class BlobFile(AbstractBufferedFile):
         except FileExistsError:
             return _DROPPED
         except (KvError, OSError, ValueError) as error:
-            return f"was not closed, and storing it has raised {error!r}"
+            return f"was not closed, and storing it raised {error!r}"
         return "was not closed; it is stored, but may be incomplete"
 
     def __del__(self) -> None:

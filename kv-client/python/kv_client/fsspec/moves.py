@@ -70,6 +70,8 @@ def plan_move(
     taken = {source for source, _ in run.copies}
     for _, target in moves:
         if target in taken:
-            raise ValueError(f"two files of this move need the path {target!r}, so nothing was moved; move them singly")
+            raise ValueError(
+                f"two files of this move need the path {target!r}, so nothing was moved; move them one at a time"
+            )
         taken.add(target)
     return moves
