@@ -81,7 +81,7 @@ impl Nodes {
     /// Calls `look` with the client's shard map. Fails with `StaleEpoch` if there is no map or `look` returns `None`.
     pub fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(look);
-        found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "the map lacks a shard"))
+        found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "a shard is missing from the shard map"))
     }
 
     /// Returns the retry state for a new backup step, whose timeout starts now.
@@ -215,7 +215,7 @@ impl Retries<'_> {
             Remedy::Backoff => {}
             _ => self.nodes.cluster.routing.map_wanted.notify_one(),
         }
-        tracing::debug!(%error, "a step of a backup or a restore is tried again");
+        tracing::debug!(%error, "retrying a backup or restore step");
         if error.kind() == ErrorKind::Overloaded {
             self.backoff = self.backoff.min(overload_pause(&error));
         }

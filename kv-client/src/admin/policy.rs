@@ -120,7 +120,7 @@ impl Admin {
                 format!("node {node} runs an older version; upgrade it first"),
             )),
             Ok(Err(status)) => Err(error_of(node, &status)),
-            Err(_) => Err(Error::not_applied(ErrorKind::Timeout, format!("node {node} has not answered in time"))
+            Err(_) => Err(Error::not_applied(ErrorKind::Timeout, format!("node {node} did not answer in time"))
                 .with_outcome(Outcome::Unknown)),
         }
     }

@@ -117,9 +117,9 @@ fn a_shard_says_what_it_waits_for() {
     assert_eq!(reason(&moving, Vec::new(), nodes()), None);
     let mut draining = nodes();
     draining[1].standing = Standing::Draining;
-    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: other changes come first");
+    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: queued behind other changes");
     draining[2].room_bytes = Some(99);
-    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: too little disk is free on node 3");
+    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: too little free disk space on node 3");
     draining.pop();
     assert_eq!(reason(&moving, Vec::new(), draining).unwrap(), "waits: no other node can take a replica; add a node");
 
@@ -225,7 +225,7 @@ fn splits_that_wait_name_the_nodes_that_hold_them_up() {
     seen.nodes[2].standing = Standing::Draining;
     seen.nodes[3].is_heard = Some(false);
     seen.nodes[4].is_heard = Some(false);
-    let waits = ["2, which lacks room", "3, which is draining", "4, which is silent"];
+    let waits = ["2, which is low on disk space", "3, which is draining", "4, which is silent"];
     assert_eq!(seen.plan().unwrap()[2..], waits.map(|node| format!("splits wait for node {node}")));
     seen.outlook = Some(super::Outlook::default());
     assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);
@@ -239,5 +239,5 @@ fn a_node_whose_shards_are_halved_already_holds_up_no_split() {
     let nodes = (1..=3).map(|id| Node { room_bytes: Some(0), ..node(id, "", 1) });
     let outlook = Some(super::Outlook { shards_min: 4, ..Default::default() });
     let seen = Layout { outlook, ..layout(nodes.collect(), shards.into()) };
-    assert_eq!(seen.plan().unwrap()[2..], ["splits wait for node 3, which lacks room"]);
+    assert_eq!(seen.plan().unwrap()[2..], ["splits wait for node 3, which is low on disk space"]);
 }

@@ -376,8 +376,12 @@ impl Backend {
                     .await
             }
             Store::Local(store) => store.subscribe(watch),
-            Store::Relayed(_) => Err(Error::not_applied(ErrorKind::Invalid, "a relayed client has no watches")),
-            Store::Snapshot { .. } => Err(Error::not_applied(ErrorKind::Invalid, "a snapshot has no watches")),
+            Store::Relayed(_) => {
+                Err(Error::not_applied(ErrorKind::Invalid, "a relayed client does not support watches"))
+            }
+            Store::Snapshot { .. } => {
+                Err(Error::not_applied(ErrorKind::Invalid, "a snapshot does not support watches"))
+            }
         }
     }
 
@@ -411,7 +415,7 @@ impl Backend {
         match &self.shared.store {
             Store::Cluster(lazy) => Ok(&self.connected(lazy, deadline).await?.cluster),
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => {
-                Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster"))
+                Err(Error::not_applied(ErrorKind::Invalid, "an in-memory client has no cluster"))
             }
         }
     }

@@ -267,7 +267,7 @@ impl Txn {
         let key = key.as_ref().to_vec();
         let (answer, answered) = mpsc::channel();
         self.runtime.handle.spawn(async move { answer.send(txn.get(key).await).is_ok() });
-        answered.recv().unwrap_or_else(|_| Err(Error::not_applied(ErrorKind::Internal, "the read has panicked")))
+        answered.recv().unwrap_or_else(|_| Err(Error::not_applied(ErrorKind::Internal, "the read panicked")))
     }
 
     /// Reads a key within the transaction and decodes its value from JSON. See [`interactive::Txn::get_json`].

@@ -312,7 +312,7 @@ impl ClientBuilder {
     fn check(&self) -> Result<()> {
         if self.settings.dial.endpoints.is_empty() || self.settings.dial.endpoints.len() > ENDPOINTS_MAX {
             return Err(invalid(format!(
-                "{} addresses are given; 1 to {ENDPOINTS_MAX} are allowed",
+                "{} addresses were given; 1 to {ENDPOINTS_MAX} are allowed",
                 self.settings.dial.endpoints.len()
             )));
         }
@@ -372,7 +372,7 @@ fn parse_query(query: &str) -> Result<Query> {
                 cluster = Some(ClusterId(id.ok_or_else(|| invalid(advice.to_owned()))?));
                 continue;
             }
-            _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
+            _ => return Err(mistake(&format!("unknown parameter {name:?} in the address"))),
         };
 
         let value = percent_decode_str(value).decode_utf8_lossy().into_owned();
@@ -388,10 +388,10 @@ fn parse_query(query: &str) -> Result<Query> {
         return Ok(Query { tls: None, cluster, zone });
     }
 
-    let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
+    let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no certificate authority"))?);
     let tls = match (certificate, key) {
         (Some(certificate), key) => tls.certificate(certificate.clone(), key.unwrap_or(certificate)),
-        (None, Some(_)) => return Err(mistake("the address has a key and no certificate")),
+        (None, Some(_)) => return Err(mistake("the address has a key but no certificate")),
         (None, None) => tls,
     };
     Ok(Query { tls: Some(tls), cluster, zone })

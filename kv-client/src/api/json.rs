@@ -372,7 +372,7 @@ pub(crate) fn encode(key: &[u8], value: &impl Serialize) -> Result<Vec<u8>> {
 
 pub(crate) fn decode<T: DeserializeOwned>(key: Option<&[u8]>, value: &[u8]) -> Result<T> {
     serde_json::from_slice(value)
-        .map_err(|error| json_error(key, &format!("is not the JSON of {}", type_name::<T>()), &error))
+        .map_err(|error| json_error(key, &format!("is not valid JSON for {}", type_name::<T>()), &error))
 }
 
 fn json_error(key: Option<&[u8]>, problem: &str, error: &serde_json::Error) -> Error {

@@ -72,7 +72,7 @@ impl Releases {
         let all_ended = self.all_ended.notified();
         let is_any_running = lock(&self.state).running > 0;
         if is_any_running && timeout_at(deadline, all_ended).await.is_err() {
-            let message = "a lock or a job was not released in time; it is free once its own time has ended";
+            let message = "a lock or a job was not released in time; it becomes available when it expires";
             return Err(Error::not_applied(ErrorKind::Timeout, message).with_outcome(Outcome::Unknown));
         }
 

@@ -136,7 +136,7 @@ impl WatchedMap {
 }
 
 fn ended() -> Error {
-    Error::not_applied(ErrorKind::Invalid, "the map's watch has ended with its runtime; make a new map")
+    Error::not_applied(ErrorKind::Invalid, "the map's watch stopped when its runtime shut down; make a new map")
 }
 
 #[derive(Debug, Default)]
@@ -218,7 +218,7 @@ impl Copier {
             None => self.published.send_modify(|state| bytes = state.contents.set(key, entry)),
         }
         if bytes > self.bytes_max {
-            let message = format!("the watched keys have more than {} bytes; raise `bytes_max`", self.bytes_max);
+            let message = format!("the watched keys exceed {} bytes; raise `bytes_max`", self.bytes_max);
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
         Ok(())

@@ -277,7 +277,7 @@ async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<
         if cluster == backup.cluster { "this cluster".to_owned() } else { format!("cluster {}", backup.cluster) };
     Err(Error::Invalid(format!(
         "cluster {cluster} is not empty: it has the key \"{key}\". The backup is of {origin}. Check the endpoints. \
-         --only-missing adds the keys that the cluster lacks, and --prefix PREFIX writes over keys"
+         --only-missing adds the keys that are missing from the cluster, and --prefix PREFIX overwrites keys"
     )))
 }
 
@@ -285,10 +285,13 @@ fn conflicting_restore_error(Restore { backup, progress, .. }: Restore) -> Error
     Error::Invalid(match progress {
         Restore::ENDED => "another `kv restore` has finished or cancelled this restore".to_owned(),
         Restore::CANCELLED => {
-            "a restore is half cancelled, by a person or a recovery; finish that with `kv restore --cancel`".to_owned()
+            "a restore is partly cancelled, by an operator or a recovery; finish that with `kv restore \
+             --cancel`"
+                .to_owned()
         }
         _ => format!(
-            "the cluster is restoring another backup; go on with --at {backup:016x}, or give that up with `kv restore --cancel`"
+            "the cluster is restoring another backup; resume it with --at {backup:016x}, or cancel it with `kv restore \
+             --cancel`"
         ),
     })
 }
@@ -363,8 +366,9 @@ fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "the key \"{}\" is of a topic that is ordered, or has delayed messages or retries. That needs level {}, and the \
-         cluster has level {level}. Finish its upgrade and run the restore again, or give up with `kv restore --cancel`",
+        "the key \"{}\" belongs to a topic that is ordered, or has delayed messages or retries. That needs level {}, \
+         and the cluster has level {level}. Finish its upgrade and run the restore again, or cancel it with `kv \
+         restore --cancel`",
         shown(key),
         needed
     )))

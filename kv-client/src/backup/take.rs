@@ -300,7 +300,9 @@ impl BackupRun<'_> {
                 {
                     Some(backup) => return Ok(backup),
                     None => Error::Store(
-                        "the store loses files during the backup; see that nothing else deletes there".to_owned(),
+                        "files disappear from the store during the backup; make sure that nothing else deletes \
+                         them"
+                            .to_owned(),
                     ),
                 },
                 Err(error @ Error::Cluster(_)) => error,
@@ -311,7 +313,7 @@ impl BackupRun<'_> {
                 return Err(error);
             }
 
-            tracing::warn!(%error, "the backup makes another cut");
+            tracing::warn!(%error, "retrying the backup with a new cut");
             self.cuts.release(&self.nodes).await;
             let _or_later = timeout(CLEAN_UP_WAIT, self.uploads.abort_unfinished()).await;
             self.uploads.forget_lost().await?;
@@ -436,7 +438,7 @@ impl BackupRun<'_> {
         }
 
         if !check.is_intact() {
-            let what = format!("the file {} of shard {} is damaged on node {}", file.name, source.shard, source.node);
+            let what = format!("the file {} of shard {} is corrupt on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
         }
         self.raise_manifest_format(needed_format);

@@ -149,7 +149,7 @@ impl Store {
         };
         self.tracker.run(worked).await.map_err(|error| match error {
             Error::Invalid(what) => {
-                let advice = "name the file with its secret key by --identity";
+                let advice = "pass the file with its secret key to --identity";
                 Error::Invalid(format!(
                     "backup {} is encrypted to {}, and {what}; {advice}",
                     backup.id,
@@ -239,7 +239,8 @@ fn losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
     if !undecided.is_empty() {
         let examples: Vec<_> = undecided.iter().take(EXAMPLES_MAX).map(|key| shown(key.as_bytes())).collect();
         losses.push(format!(
-            "writes of transactions that shard {} was deciding are left out; their keys ({}) have the values of before: {}",
+            "writes of transactions that shard {} was deciding are left out; their keys ({}) keep their previous \
+             values: {}",
             shard.shard,
             undecided.len(),
             examples.join(", ")

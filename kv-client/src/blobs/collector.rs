@@ -93,7 +93,7 @@ impl Bucket {
             collect.foreign.map_or(Ok(()), Err)
         };
         if let Err(error) = collected.await {
-            tracing::warn!(%error, "the blob is written, but some garbage of its bucket stays for now");
+            tracing::warn!(%error, "the blob is written, but some garbage in its bucket was not collected yet");
         }
     }
 }

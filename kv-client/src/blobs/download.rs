@@ -103,7 +103,7 @@ impl Download {
         if let Some(digest) = &mut self.digest {
             digest.update(piece);
             if is_last && digest.clone().finish().as_ref() != self.blob.sha256 {
-                return Err(corruption_error(&self.blob, "its SHA-256 differs"));
+                return Err(corruption_error(&self.blob, "its SHA-256 does not match"));
             }
         }
 
@@ -128,9 +128,8 @@ impl Stream for Download {
         for number in numbers.take(CONCURRENT_PIECES_MAX).skip(this.reads.len()) {
             this.reads.push_back(tokio::spawn(read(this.bucket.clone(), this.blob.clone(), number)));
         }
-        let piece = ready!(this.reads[0].poll_unpin(context)).unwrap_or_else(|error| {
-            Err(Error::not_applied(ErrorKind::Internal, format!("the read of a piece: {error}")))
-        });
+        let piece = ready!(this.reads[0].poll_unpin(context))
+            .unwrap_or_else(|error| Err(Error::not_applied(ErrorKind::Internal, format!("reading a piece: {error}"))));
         this.reads.pop_front();
 
         let chunk = piece.and_then(|piece| this.take(&piece));

@@ -177,5 +177,5 @@ impl Bucket {
 }
 
 fn foreign(key: &[u8]) -> Error {
-    invalid_value(Some(key), "is no record of blobs that this version knows; upgrade the client, or delete the key")
+    invalid_value(Some(key), "is not a blob record that this version knows; upgrade the client, or delete the key")
 }

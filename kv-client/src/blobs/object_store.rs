@@ -229,7 +229,7 @@ fn meta(blob: &Blob) -> Result<ObjectMeta> {
     let location = Path::parse(&blob.name)?;
     if location.as_ref() != blob.name {
         return Err(generic(format!(
-            "the blob {:?} has no path, because of a slash at its beginning or end",
+            "the blob {:?} is not a valid path, because it has a leading or trailing slash",
             blob.name
         )));
     }

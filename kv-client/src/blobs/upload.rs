@@ -53,7 +53,7 @@ impl Upload {
     pub(super) async fn begin(bucket: &Bucket, name: &str, condition: Option<Revision>) -> Result<Self> {
         bucket.head_if(name, condition).await?;
         let random = rand::generate(&rand::SystemRandom::new())
-            .map_err(|_| Error::not_applied(ErrorKind::Internal, "the system gives no random numbers"))?;
+            .map_err(|_| Error::not_applied(ErrorKind::Internal, "can't get random numbers from the system"))?;
         let id = UploadId(u128::from_le_bytes(random.expose()));
         let registration = bucket.register(Transaction::new(), id, Stage::Writing, name);
         let registered = bucket.commit(registration).await.map_err(not_applied)?;
@@ -122,9 +122,7 @@ impl Upload {
             last.await?;
         }
         if self.stored_bytes.load(Ordering::Relaxed) != self.cut_bytes {
-            return Err(invalid(
-                "a part of the upload has failed or was not awaited; upload the blob again".to_owned(),
-            ));
+            return Err(invalid("a part of the upload failed or was not awaited; upload the blob again".to_owned()));
         }
 
         let blob = Blob {
@@ -157,7 +155,7 @@ impl Upload {
 
         let ended = if error.kind() == ErrorKind::DiskFull { self.free_space().await } else { self.abort().await };
         if let Err(error) = ended {
-            tracing::debug!(%error, "a failed upload stays registered until its lease ends");
+            tracing::debug!(%error, "a failed upload stays registered until its lease expires");
         }
     }
 
@@ -211,7 +209,7 @@ async fn renew(bucket: Bucket, id: UploadId, registered: Revision) {
 fn collected_error() -> Error {
     Error::not_applied(
         ErrorKind::Timeout,
-        "the upload's lease has ended, and its pieces are garbage; upload the blob again",
+        "the upload's lease expired, and its pieces are garbage; upload the blob again",
     )
 }
 

@@ -100,7 +100,7 @@ impl Catalog {
         let mut chosen = Chosen::default();
         for (name, TopicKeys { parts, selected }) in self.topics.into_iter().filter(|(_, topic)| topic.selected > 0) {
             if selected < parts.keys {
-                let advice = format!("choose all of it by the prefix {TOPICS}{name}/");
+                let advice = format!("select all of it with the prefix {TOPICS}{name}/");
                 chosen
                     .left_out
                     .push(format!("the topic {name} is left out, since only a part of it is chosen; {advice}"));

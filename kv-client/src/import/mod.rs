@@ -141,7 +141,7 @@ impl Import {
             imported.written += written;
             for (name, end) in left_out {
                 let why = if end == BlobImportOutcome::Changed {
-                    "a client has changed it meanwhile"
+                    "a client changed it in the meantime"
                 } else {
                     MISSING_PIECES
                 };

@@ -176,7 +176,7 @@ impl AsRef<[u8]> for ShortKey {
 
 /// Returns the error for a response of the wrong type, which indicates a bug in the backend.
 pub(crate) fn unexpected_answer(answer: &Answer) -> Error {
-    Error::not_applied(ErrorKind::Internal, format!("the answer does not fit the request: {answer:?}"))
+    Error::not_applied(ErrorKind::Internal, format!("the response does not match the request: {answer:?}"))
         .with_outcome(Outcome::Unknown)
 }
 

@@ -33,7 +33,8 @@ pub(crate) fn check_read(range: &KeyRange, operation: &Operation) -> Result<()> 
             keys.is_empty() || keys.clone().and(range.clone()) == *keys
         }
         _ => {
-            let message = "a snapshot has no stale or bounded reads; leave the consistency out, or use no snapshot";
+            let message =
+                "a snapshot allows no stale or bounded reads; omit the consistency, or read without a snapshot";
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
     };

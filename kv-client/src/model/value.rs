@@ -60,12 +60,11 @@ impl KeyEntry {
 }
 
 pub(crate) fn text<'a>(key: Option<&[u8]>, value: &'a [u8]) -> Result<&'a str> {
-    str::from_utf8(value).map_err(|_| invalid_value(key, "is no UTF-8; the field `value` has its bytes"))
+    str::from_utf8(value).map_err(|_| invalid_value(key, "is not valid UTF-8; the field `value` has its bytes"))
 }
 
 fn number(key: Option<&[u8]>, value: &[u8]) -> Result<i64> {
-    counter::add(Some(value), 0)
-        .map_err(|_| invalid_value(key, "is no whole number of 64 bits, written as in 17 or -5"))
+    counter::add(Some(value), 0).map_err(|_| invalid_value(key, "is not a 64-bit whole number such as 17 or -5"))
 }
 
 /// Returns the error for a value in the wrong format. `cause` completes the sentence "the value ...".

@@ -284,7 +284,7 @@ pub(crate) fn snapshot(result: Option<v1::result::Result>) -> Result<SnapshotAns
 pub(crate) fn mismatch() -> CoreError {
     CoreError::unknown(
         CoreKind::Internal,
-        "the node's answer does not fit the request; client and node may differ in version",
+        "the node's response does not match the request; client and node may differ in version",
     )
 }
 
@@ -331,7 +331,7 @@ pub(crate) fn status(status: &tonic::Status) -> CoreError {
 
 /// Decodes a cluster id. Returns `None` unless `bytes` is exactly 16 bytes long.
 pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
-    id_from_wire(bytes, "the id of a cluster").ok().map(ClusterId)
+    id_from_wire(bytes, "a cluster id").ok().map(ClusterId)
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ impl Host for Member {
 fn error(node: NodeId, failure: LinkError) -> Error {
     match failure {
         LinkError::NotSent(reason) | LinkError::StreamDenied(reason) => {
-            Error::not_applied(ErrorKind::NoQuorum, format!("node {node}, which leads, can't be reached: {reason}"))
+            Error::not_applied(ErrorKind::NoQuorum, format!("the leader, node {node}, can't be reached: {reason}"))
         }
         LinkError::Broken(reason) => {
             Error::unknown(ErrorKind::NoQuorum, format!("node {node} did not answer: {reason}"))
@@ -163,7 +163,7 @@ fn error(node: NodeId, failure: LinkError) -> Error {
             Error::not_applied(ErrorKind::Timeout, format!("the call could not be sent to node {node} in time"))
         }
         LinkError::Full | LinkError::Congested | LinkError::NewStream => {
-            Error::overloaded(format!("too many operations wait for node {node}, which leads"), CONGESTED_RETRY_MS)
+            Error::overloaded(format!("too many operations are queued for the leader, node {node}"), CONGESTED_RETRY_MS)
         }
     }
 }

@@ -43,7 +43,8 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
     let (caller, opened) = oneshot::channel();
     tokio::spawn(run_snapshot(Arc::clone(cluster), range, deadline, caller));
-    let owner = opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"))??;
+    let owner =
+        opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime is shutting down"))??;
     Ok(Box::new(owner))
 }
 

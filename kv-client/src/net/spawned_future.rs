@@ -67,5 +67,5 @@ impl<T> Drop for SpawnedFuture<T> {
 
 /// Returns the error for a call whose task was cancelled because its runtime shut down.
 pub(crate) fn runtime_ended() -> Error {
-    Error::not_applied(ErrorKind::Unavailable, "the Tokio runtime in which the call began has ended")
+    Error::not_applied(ErrorKind::Unavailable, "the Tokio runtime in which the call began has shut down")
 }

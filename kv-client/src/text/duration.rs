@@ -82,14 +82,14 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
         return Err("a time can't be negative".to_owned());
     }
     if text.contains(',') {
-        return Err("a time has no comma, and a fraction follows a point".to_owned());
+        return Err("a time can't contain a comma, so use a decimal point for a fraction".to_owned());
     }
     let mut rest = text;
     let mut sum = 0_u128;
     while !rest.is_empty() {
         // Don't interpret `1m.30s` as one minute and 0.3 seconds.
         if rest.starts_with('.') && rest != text {
-            return Err("a point can't follow a unit".to_owned());
+            return Err("a decimal point can't follow a unit".to_owned());
         }
         let (number, tail) = split(rest, is_of_number);
         let (unit, tail) = split(tail, |character| !is_of_number(character) && !character.is_whitespace());
@@ -99,7 +99,7 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
             (_, "") => return Err(format!("{number} has no unit")),
             _ => unit_nanos(unit, more_units)?,
         };
-        sum = sum.saturating_add(times(number, unit).ok_or_else(|| format!("{number} is no number"))?);
+        sum = sum.saturating_add(times(number, unit).ok_or_else(|| format!("{number} is not a number"))?);
         rest = tail;
     }
     Ok(sum)
@@ -116,8 +116,8 @@ fn unit_nanos(unit: &str, more_units: &[Unit]) -> Result<u128, String> {
     let find =
         |unit: &str| UNITS.iter().chain(more_units).find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
     find(unit).ok_or_else(|| match find(&unit.to_lowercase()) {
-        Some(_) => format!("{unit:?} is no unit: units are in lower case, and m stands for minutes"),
-        None => format!("{unit:?} is no unit: the units are ms, s, m, h, d and w"),
+        Some(_) => format!("{unit:?} is not a unit: units are in lower case, and m stands for minutes"),
+        None => format!("{unit:?} is not a unit: the units are ms, s, m, h, d and w"),
     })
 }
 
@@ -181,16 +181,16 @@ mod tests {
         let missed = [
             (" ", "is empty"),
             ("-5s", "negative"),
-            ("1,5h", "no comma"),
+            ("1,5h", "can't contain a comma"),
             ("1h30", "30 has no unit"),
             ("1 2s", "1 has no unit"),
             ("h", "no number before"),
             ("1M", "lower case"),
-            ("3y", "\"y\" is no unit"),
+            ("3y", "\"y\" is not a unit"),
             ("1\u{1b}[m", "\\u{1b}"),
             ("1m.30s", "can't follow a unit"),
-            ("1.2.3s", "1.2.3 is no number"),
-            (".", ". is no number"),
+            ("1.2.3s", "1.2.3 is not a number"),
+            (".", ". is not a number"),
             ("99999999999999999999999999999999999999999999w", "too long"),
         ];
         for (text, reason) in missed {

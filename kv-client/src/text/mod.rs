@@ -82,9 +82,9 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let text = std::str::from_utf8(&decoded).map_err(|error| {
         let (good, bad) = decoded.split_at(error.valid_up_to());
         let what = match decoder.first_wrong {
-            None => format!("the byte 0x{:02x} is no UTF-8", bad[0]),
-            Some(Unit::Whole(unit)) => format!("the unit 0x{unit:04x} is no UTF-16"),
-            Some(Unit::Half) => "it is UTF-16 that ends with half a character".to_owned(),
+            None => format!("the byte 0x{:02x} is not valid UTF-8", bad[0]),
+            Some(Unit::Whole(unit)) => format!("the code unit 0x{unit:04x} is not valid UTF-16"),
+            Some(Unit::Half) => "it is UTF-16 that ends with an incomplete character".to_owned(),
         };
         NotText { line: good.iter().filter(|byte| **byte == b'\n').count() + 1, what }
     })?;
@@ -120,8 +120,11 @@ mod tests {
     #[test]
     fn other_bytes_are_refused_with_their_line() {
         let refused = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
-        assert_eq!(refused(b"a\nb\r\nc\xfc"), "line 3: the byte 0xfc is no UTF-8; save the file as UTF-8");
-        assert_eq!(refused(b"\xff\xfea\0\n\0\x00\xd8"), "line 2: the unit 0xd800 is no UTF-16; save the file as UTF-8");
-        assert!(refused(b"\xff\xfea").contains("half a character"));
+        assert_eq!(refused(b"a\nb\r\nc\xfc"), "line 3: the byte 0xfc is not valid UTF-8; save the file as UTF-8");
+        assert_eq!(
+            refused(b"\xff\xfea\0\n\0\x00\xd8"),
+            "line 2: the code unit 0xd800 is not valid UTF-16; save the file as UTF-8"
+        );
+        assert!(refused(b"\xff\xfea").contains("an incomplete character"));
     }
 }

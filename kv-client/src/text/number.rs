@@ -19,7 +19,7 @@ pub fn number<T: FromStr<Err = ParseIntError>>(typed: &str) -> Result<T, String>
     let text = pasted::text(typed).replace('_', "");
     text.parse().map_err(|error: ParseIntError| {
         let reason = match error.kind() {
-            IntErrorKind::PosOverflow => "this number is too great",
+            IntErrorKind::PosOverflow => "this number is too large",
             IntErrorKind::Zero => "write a whole number from 1, or leave the option out",
             _ if text.starts_with('-') => "write a whole number that is not negative",
             _ => "write a whole number without a unit",

@@ -19,7 +19,7 @@ pub enum NotSize {
         nearest: u64,
     },
     /// The size is too large for the setting.
-    #[error("this size is too great")]
+    #[error("this size is too large")]
     TooGreat,
 }
 

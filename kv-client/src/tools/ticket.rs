@@ -70,13 +70,13 @@ impl Rights {
             ));
         }
         if let Some(prefix) = prefixes.clone().find(|prefix| prefix.ends_with('*')) {
-            return Err(format!("{prefix:?} is a prefix of keys already, in which `*` is no wildcard; leave that out"));
+            return Err(format!("{prefix:?} is already a key prefix, in which `*` is not a wildcard; remove the `*`"));
         }
         if let Some(prefix) = prefixes.find(|prefix| is_reserved(prefix)) {
             return Err(format!("the prefix {prefix:?} overlaps {TOPICS} or {TICKETS}; name a prefix of other keys"));
         }
         if let Some(key) = keys.find(|key| key.is_empty() || key.starts_with(TOPICS) || key.starts_with(TICKETS)) {
-            return Err(format!("the key {key:?} is empty, or lies below {TOPICS} or {TICKETS}; name another key"));
+            return Err(format!("the key {key:?} is empty, or is under {TOPICS} or {TICKETS}; name another key"));
         }
         Ok(())
     }

@@ -56,7 +56,7 @@ pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
 
     // Treat a third dot as part of the range separator, unless it could equally well start a fraction.
     if typed.contains("....") || (typed.starts_with('.') && typed.contains("...")) {
-        return Err(format!("write two points between the times, and a 0 before a fraction; {EXAMPLE}"));
+        return Err(format!("write two dots between the times, and a 0 before a fraction; {EXAMPLE}"));
     }
     if let Some((min, max)) = typed.split_once("...").or_else(|| typed.split_once("..")) {
         return Ok((pause(min)?, pause(max)?));
@@ -66,7 +66,7 @@ pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
     if let Some((first, second)) = typed.split_once(' ')
         && matches!((pause(first), pause(second)), (Ok(first), Ok(second)) if first < second)
     {
-        return Err(format!("write two points between the times; {EXAMPLE}"));
+        return Err(format!("write two dots between the times; {EXAMPLE}"));
     }
     let both = pause(&typed)?;
     Ok((both, both))

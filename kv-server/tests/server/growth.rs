@@ -60,7 +60,7 @@ async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
     })
     .await;
     assert!(held.awaits_acceptance);
-    assert_eq!(held.plan().unwrap()[2], "shards 1 and 2: past the 371.1 KiB at which shards are split");
+    assert_eq!(held.plan().unwrap()[2], "shards 1 and 2: larger than the 371.1 KiB at which shards are split");
     client.admin().accept_plan().await.unwrap();
     let is_small =
         |layout: &Layout| layout.shards.iter().all(|shard| shard.data_bytes.is_some_and(|bytes| bytes < 380_000));

@@ -30,12 +30,12 @@ fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
         2 * silent.count() >= shard.replicas.len()
     };
     let advice = if unserved.iter().any(lacks_quorum) {
-        "Bring the silent nodes back. Only if they are lost for good, stop the others and run `kv-server recover`. \
-         If transactions must stay whole, restore a backup into a new cluster instead."
+        "Bring the unresponsive nodes back. Only if they are permanently lost, stop the others and run `kv-server \
+         recover`. If transactions must stay atomic, restore a backup into a new cluster instead."
     } else if unserved.iter().any(|shard| shard.is_stopped) {
-        "See the finding on damaged replicas."
+        "See the finding on corrupt replicas."
     } else {
-        "An election takes about a second. If this lasts, check the links between the nodes, and their disks."
+        "An election takes about a second. If this persists, check the links between the nodes, and their disks."
     };
     let shards: Vec<_> = unserved.iter().map(|shard| shard.shard).collect();
     (!shards.is_empty())
@@ -52,19 +52,20 @@ fn unresponsive_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, (is_silent, reason)) = evidence
         .nodes_with(|node| Some((node.is_silent(), node.report.as_ref().err().filter(|_| is_needed(node))?)))?;
     let advice = if reason == ADDRESS_TAKEN {
-        "An empty node with `--peers` replaces the member by itself, unless repairs are paused. Otherwise bring the member's \
-         data directory back, or run `kv node remove NODE`."
+        "An empty node with `--peers` replaces the member automatically, unless repairs are paused. Otherwise bring \
+         the member's data directory back, or run `kv node remove NODE`."
     } else if is_silent {
-        "Check process, machine and network. For a node that is lost for good, add another and run `kv node remove NODE`."
+        "Check the process, machine and network. If a node is permanently lost, add another and run `kv node remove \
+         NODE`."
     } else {
-        "Peers still get answers. Check the load, and the network from here."
+        "It still responds to its peers. Check its load, and the network from this machine."
     };
     Some(Finding::warning("node-silent", format!("No answer from {nodes}: {}", shown(reason.as_bytes())), advice))
 }
 
 fn unready_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, reason) = evidence.nodes_with(|node| node.unready_reason.as_ref())?;
-    let advice = "That is usual during a start or a stop. If it lasts, read the node's log.";
+    let advice = "This is normal during startup or shutdown. If it persists, read the node's log.";
     Some(Finding::warning("node-unready", format!("Not ready: {nodes} ({reason})"), advice))
 }
 
@@ -72,7 +73,7 @@ fn links(evidence: &Evidence<'_>) -> Option<Finding> {
     let links = &evidence.layout.broken_links;
     let worst = links.iter().max_by_key(|link| link.from.len())?;
     let broken = count(links.iter().map(|link| link.from.len() as u64).sum(), "broken link");
-    let advice = "Check firewalls, the MTU, and the addresses for peers. `kv node list` shows each link.";
+    let advice = "Check firewalls, the MTU, and the peer addresses. `kv node list` shows each link.";
     Some(Finding::warning("links", format!("{broken}: {worst}"), advice))
 }
 
@@ -83,9 +84,10 @@ fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
     };
     let (nodes, trouble) = evidence.nodes_with(|node| troubled(node).next().map(|it| shown(it.trouble.as_bytes())))?;
     let shards: BTreeSet<_> = evidence.layout.nodes.iter().flat_map(troubled).map(|it| ShardId(it.shard)).collect();
-    let what = format!("Damage in {} on {nodes}: {trouble}", shard_names(&Vec::from_iter(shards)));
-    let advice = "Read the node's log, check its disk and memory, and restart it. A restart does not help if all replicas \
-                  of a shard have lost their state. Then `kv restore` gets its keys back from a backup.";
+    let what = format!("Corruption in {} on {nodes}: {trouble}", shard_names(&Vec::from_iter(shards)));
+    let advice = "Read the node's log, check its disk and memory, and restart it. A restart does not help if all \
+                  replicas of a shard have lost their state. In that case, `kv restore` recovers its keys from a \
+                  backup.";
     Some(Finding::warning("replica-damaged", what, advice))
 }
 
@@ -95,13 +97,14 @@ fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let advice = match wanted.max(3).saturating_sub(takers) {
         lacking @ 1.. => format!("Add {} with {}.", count(lacking as u64, "node"), layout.command_to_add_node()),
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
-        _ => "Stop no node until all replicas are there. `kv status` shows what they wait for.".to_owned(),
+        _ => "Don't stop any node until all replicas are available. `kv status` shows what they are waiting for."
+            .to_owned(),
     };
     // Skip this warning if a shard is already unavailable: it would come too late.
     if layout.tolerance.node_failures == 0 && layout.shards.iter().all(|shard| layout.is_served(shard)) {
         return Some(Finding::warning(
             "no-failure-tolerated",
-            "The next failure of a node can stop shards".to_owned(),
+            "One more node failure can make shards unavailable".to_owned(),
             advice,
         ));
     }
@@ -113,7 +116,7 @@ fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
 fn zones(evidence: &Evidence<'_>) -> Option<Finding> {
     let shards = evidence.layout.crowded_shards();
     let what = format!("The loss of one zone would stop {}", shard_names(&shards));
-    let advice = "Add nodes in a further zone: it takes three. The cluster then spreads its replicas.";
+    let advice = "Add nodes in another zone: three zones are needed. The cluster then spreads its replicas.";
     (!shards.is_empty()).then(|| Finding::warning("zones", what, advice))
 }
 
@@ -121,5 +124,5 @@ fn stuck(evidence: &Evidence<'_>) -> Option<Finding> {
     let steps = evidence.layout.shards.iter().filter_map(Shard::step);
     let steps: Vec<_> = steps.filter(|step| matches!(step.reason, Reason::NoRoom | Reason::DisksFull { .. })).collect();
     let what = format!("A change is stuck; {}", sentences(&steps).first()?);
-    Some(Finding::warning("change-stuck", what, "Add a node or disk space, or take the drain back with `--cancel`."))
+    Some(Finding::warning("change-stuck", what, "Add a node or disk space, or cancel the drain with `--cancel`."))
 }

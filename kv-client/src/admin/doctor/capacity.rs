@@ -89,19 +89,19 @@ impl Capacity {
             |is_such: fn(&&Disk) -> bool| self.disks.iter().filter(is_such).map(|disk| disk.node).collect::<Vec<_>>();
         let Some((days, growth)) = self.days_left().filter(|days| *days < DAYS_MIN).zip(self.bytes_per_day) else {
             let tight = nodes(|disk| (1..disk.data_bytes / 10).contains(&disk.room_bytes));
-            let what = format!("The data can grow by less than a tenth on {}", node_names(&tight));
+            let what = format!("The data can grow by less than 10 % on {}", node_names(&tight));
             return (!tight.is_empty())
                 .then(|| Finding::warning("capacity", what, "Enlarge the disks, or add a node."));
         };
         let what = format!(
-            "Room runs out on {} in as little as {}, at a growth of {} a day over the last {}",
+            "Disk space runs out on {} in as little as {}, at the growth rate of {} a day over the last {}",
             node_names(&nodes(|disk| disk.days_left.is_some_and(|days| days < DAYS_MIN))),
             span((days * 86_400.0) as u64),
             size(growth as u64),
             span(self.measured_seconds)
         );
         let advice = match self.nodes_to_add {
-            0 => "Other nodes have room. Use `kv shard move`, or enlarge the disk.".to_owned(),
+            0 => "Other nodes have free space. Use `kv shard move`, or enlarge the disk.".to_owned(),
             nodes => format!("Enlarge the disks, or add {} for the next {HORIZON_DAYS} days.", count(nodes, "node")),
         };
         Some(Finding::due_in(days, "capacity", what, advice))

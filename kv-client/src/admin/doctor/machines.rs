@@ -43,8 +43,9 @@ fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
 
     if let Some((nodes, loss)) = losses(true) {
         let what = format!("Data files are missing on {nodes}, so writes are refused there: {loss}");
-        let advice = "Do not stop such a node: it is repairing the loss, and could not start again. The repair needs \
-                      free disk space, and a majority of the nodes: start those that are down. If it lasts, read the log.";
+        let advice = "Do not stop such a node: it is repairing the loss, and would not be able to restart. The repair \
+                      needs free disk space, and a majority of the nodes: start those that are down. If this persists, \
+                      read the log.";
         return Some(Finding::critical("files-lost", what, format!("{advice} {PREVENTION}")));
     }
     let (nodes, loss) = losses(false)?;
@@ -52,32 +53,32 @@ fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning(
         "files-lost",
         what,
-        format!("A loss is repaired, unless a replica is reported as damaged. {PREVENTION}"),
+        format!("The loss is repaired automatically, unless a replica is reported as corrupt. {PREVENTION}"),
     ))
 }
 
 fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;
-    let advice = "Any space that is still free is kept for the merges that free deleted keys. Enlarge the disk, or \
-                  delete keys while half of its reserve is left. A disk without inodes counts as full too: see \
-                  `df -i`. Never delete files of the data directory.";
+    let advice = "Any remaining space is reserved for the compactions that reclaim deleted keys. Enlarge the disk, or \
+                  delete keys while half of its reserve is left. A disk without inodes counts as full too: see `df \
+                  -i`. Never delete files of the data directory.";
     Some(Finding::critical("disk-full", format!("The disk is full on {nodes}, so puts are refused there"), advice))
 }
 
 fn stalled_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.log_stalled.then_some(()))?;
     let advice = "Read the kernel's log. If the disk is failing, replace the node.";
-    Some(Finding::critical("disk-stalled", format!("The disk does not answer on {nodes}"), advice))
+    Some(Finding::critical("disk-stalled", format!("The disk is unresponsive on {nodes}"), advice))
 }
 
 fn slow_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let causes = [
-        (SlowReason::Disk, "syncs take", "Look for other users of the disk, a limit of IOPS, or a failing device."),
+        (SlowReason::Disk, "syncs take", "Look for other users of the disk, an IOPS limit, or a failing device."),
         (
             SlowReason::Delay,
             "answers take",
-            "Look for a limit on the CPU, a busy machine, or a slow network link. If the node is far away on purpose, \
-             name its site with `--zone`.",
+            "Look for a CPU limit, a busy machine, or a slow network link. If the node is far away on purpose, name \
+             its site with `--zone`.",
         ),
     ];
     let found = causes.into_iter().filter_map(|(reason, symptom, advice)| {
@@ -88,7 +89,7 @@ fn slow_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let (symptoms, advice): (Vec<_>, Vec<_>) = found.unzip();
 
     let what = format!("A slow node leads no shards: {}", symptoms.join("; "));
-    let advice = format!("{} The leaderships return by themselves.", advice.join(" "));
+    let advice = format!("{} Leadership moves back automatically.", advice.join(" "));
     (!symptoms.is_empty()).then(|| Finding::warning("slow-node", what, advice))
 }
 
@@ -97,8 +98,8 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
         vitals.syncs.last().filter(|all| all.per_second >= SYNC_RATE_MIN)?;
         quantile(&vitals.syncs, 0.9).filter(|seconds| *seconds > SYNC_SECONDS_MAX)
     })?;
-    let what = format!("Slow syncs on {nodes}: a tenth took {:.0} ms or more in the last minute", 1_000.0 * seconds);
-    let advice = "Writes wait for them. Look for other users of the disk and for a limit of IOPS, or use an SSD.";
+    let what = format!("Slow syncs on {nodes}: 10 % took {:.0} ms or more in the last minute", 1_000.0 * seconds);
+    let advice = "Writes wait for them. Look for other users of the disk and for an IOPS limit, or use an SSD.";
     Some(Finding::warning("slow-syncs", what, advice))
 }
 
@@ -120,7 +121,7 @@ fn clocks(evidence: &Evidence<'_>) -> Option<Finding> {
         Some((own.0 - median.1).max(median.0 - own.1)).filter(|gap| *gap > CLOCK_SECONDS_MAX)
     })?;
     let what = format!("The clock is off by up to {} on {nodes}", span(seconds.round() as u64));
-    let advice = "Run NTP. No read or write depends on it, but certificates, rotated tokens and the audit do.";
+    let advice = "Run NTP. No read or write depends on it, but certificates, rotated tokens and the audit log do.";
     Some(Finding::warning("clocks", what, advice))
 }
 
@@ -131,17 +132,18 @@ fn files(evidence: &Evidence<'_>) -> Option<Finding> {
         // Client connections may use half of the file descriptors.
         (limit < FILES_MIN || open > limit / 2).then_some((open, limit))
     })?;
-    let what = format!("The limit of open files is low on {nodes}: {limit}, with {open} in use");
+    let what = format!("The open file limit is low on {nodes}: {limit}, with {open} in use");
     Some(Finding::warning("file-limit", what, "Raise `ulimit -n`, or `LimitNOFILE` in systemd, and restart the node."))
 }
 
 fn compaction_headroom(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.lacks_merge_room.then_some(()))?;
 
-    let what = format!("Puts go on, but the disk has no room to merge the largest shard on {nodes}");
-    let advice = "Only a merge frees deleted keys, so deletes may not help once the disk is full. Enlarge the disk, \
-                  or add a node. If you have lowered `--disk-reserve-bytes`, add `--merge-room`, and puts will leave \
-                  that room.";
+    let what =
+        format!("Puts are still accepted, but there is too little disk space to compact the largest shard on {nodes}");
+    let advice = "Only compaction reclaims deleted keys, so deletes may not help once the disk is full. Enlarge the \
+                  disk, or add a node. If you have lowered `--disk-reserve-bytes`, add `--merge-room`, and puts will \
+                  leave that space free.";
     Some(Finding::warning("merge-room", what, advice))
 }
 

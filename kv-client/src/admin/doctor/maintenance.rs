@@ -43,7 +43,7 @@ fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
     } else {
         "has expired".to_owned()
     };
-    let what = format!("A certificate of {nodes}, or its authority, {when}");
+    let what = format!("A certificate of {nodes}, or its CA, {when}");
     let advice = "Renew it, for example with `kv-server certificates`. The node needs no restart.";
     Some(Finding::due_in(-overdue, "certificates", what, advice))
 }
@@ -62,7 +62,7 @@ fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
     let now = UNIX_EPOCH.checked_add(Duration::from_millis(leader.vitals.as_ref()?.clock_ms))?;
     let age = now.duration_since(last).ok().filter(|age| *age > BACKUP_AGE_MAX)?;
     let what = format!("The last backup is {} old", span(age.as_secs()));
-    Some(Finding::warning("backup", what, "Read the log of its timer, and run `kv backup URL`."))
+    Some(Finding::warning("backup", what, "Check the backup timer's log, and run `kv backup URL`."))
 }
 
 fn versions(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
@@ -77,11 +77,11 @@ fn versions(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
     } else if layout.is_level_held {
         (
             format!("An upgrade is held at level {}", layout.level),
-            "Once no node has to go back, run `kv upgrade finish`.",
+            "Once you no longer need to roll back, run `kv upgrade finish`.",
         )
     } else if layout.level < Level::NEWEST.0 {
-        let what = format!("The cluster works at level {}, and this version knows {}", layout.level, Level::NEWEST);
-        (what, "The level rises a minute after all nodes are upgraded and answer.")
+        let what = format!("The cluster works at level {}, but this version supports {}", layout.level, Level::NEWEST);
+        (what, "The level rises a minute after all nodes are upgraded and responding.")
     } else {
         return None;
     };
@@ -94,7 +94,7 @@ fn repairs(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
         _ if layout.awaits_acceptance => "Read `kv node list --plan`, and run it with `--accept`.",
         _ => return None,
     };
-    Some(Finding::warning("repairs-off", "The cluster replaces no lost node by itself".to_owned(), advice))
+    Some(Finding::warning("repairs-off", "The cluster does not replace lost nodes automatically".to_owned(), advice))
 }
 
 /// Checks whether the busiest shard is hot: it handles more than a quarter of all operations, and more than three times
@@ -108,7 +108,8 @@ fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
     let part = rate / evidence.vitals().map(|(_, vitals)| vitals.operations_per_second).sum::<f64>();
     let is_hot = rate >= HOT_RATE_MIN && part > (3.0 * share(evidence.layout.shard(shard)?)).max(0.25);
     let what = format!("Shard {shard} takes {:.0} % of all operations, {rate:.0} a second", 100.0 * part);
-    let advice = "Most likely one key or hash tag is hot, which no split can part. Spread it, or cache its reads.";
+    let advice =
+        "Most likely one key or hash tag is hot, and a split can't divide that. Spread its load, or cache its reads.";
     is_hot.then(|| Finding::warning("hot-shard", what, advice))
 }
 
@@ -125,7 +126,7 @@ fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
 
     let what =
         format!("The leaders are gathered, and {nodes} used {:.0} % of a core in the last minute", 100.0 * cores);
-    let advice = "One core is all that a node's event loop can use. Run `kv config set leaders spread`.";
+    let advice = "A node's event loop can use only one core. Run `kv config set leaders spread`.";
     evidence.layout.gathers_leaders().then(|| Finding::warning("leader-busy", what, advice))
 }
 
@@ -134,10 +135,10 @@ fn indivisible_shards(evidence: &Evidence<'_>) -> Option<Finding> {
     let shards: Vec<_> = told.copied().map(ShardId).collect::<BTreeSet<_>>().into_iter().collect();
 
     let what = format!(
-        "Nearly all data of {} is in one sixteenth of its arc, so its size causes no split",
+        "Nearly all data of {} is in one sixteenth of its hash range, so it is not split by size",
         shard_names(&shards)
     );
-    let advice = "Most likely one hash tag or topic partition holds it, which no split can part. Spread the keys over \
-                  more tags, or raise `split-bytes`. `kv shard split` still splits it.";
+    let advice = "Most likely one hash tag or topic partition holds it, and a split can't divide that. Spread the keys \
+                  over more tags, or raise `split-bytes`. `kv shard split` still splits it.";
     (!shards.is_empty()).then(|| Finding::warning("indivisible-shard", what, advice))
 }

@@ -14,22 +14,22 @@ pub(super) const CHECKS: &[Check] = &[restarts, broken_connections, elections];
 
 fn restarts(evidence: &Evidence<'_>) -> Option<Finding> {
     let what = format!("Frequent restarts of {}", describe(evidence, |vitals| vitals.restarts.as_ref())?);
-    let advice = "Read the node's log before each start. After a kill, look for a lack of memory in the kernel's log. \
-                  Check the supervisor's watchdog or liveness probe.";
+    let advice = "Read the node's log before each start. After a kill, look for out-of-memory errors in the kernel's \
+                  log. Check the supervisor's watchdog or liveness probe.";
     Some(Finding::warning("restarts", what, advice))
 }
 
 fn broken_connections(evidence: &Evidence<'_>) -> Option<Finding> {
     let found = describe(evidence, |vitals| vitals.broken_connections.as_ref())?;
-    let advice = "Look for a proxy that reloads or limits the age of connections, a firewall that forgets them, lost \
+    let advice = "Look for a proxy that reloads or limits the age of connections, a firewall that drops them, lost \
                   packets, or a node that pauses.";
     Some(Finding::warning("broken-connections", format!("Connections to peers keep breaking on {found}"), advice))
 }
 
 fn elections(evidence: &Evidence<'_>) -> Option<Finding> {
     let what = format!("Frequent elections on {}", describe(evidence, |vitals| vitals.elections.as_ref())?);
-    let advice = "Each one pauses calls. A silent leader was paused, short of CPU or memory, or its packets were lost. A \
-                  disconnected one has crashed, or its port was blocked.";
+    let advice = "Each election delays requests. A silent leader was paused, short of CPU or memory, or its packets \
+                  were lost. A disconnected one has crashed, or its port was blocked.";
     Some(Finding::warning("elections", what, advice))
 }
 

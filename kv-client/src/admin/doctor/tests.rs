@@ -182,7 +182,7 @@ fn a_full_disk_says_why_space_may_still_be_free() {
     let vitals = [true, false, false].map(|disk_full| v1::Vitals { disk_full, ..Default::default() });
     let finding = finding_with_id("disk-full", vitals, false).unwrap();
     assert_eq!(finding.severity, Severity::Critical);
-    assert!(finding.advice.contains("kept for the merges"), "{finding:?}");
+    assert!(finding.advice.contains("reserved for the compactions"), "{finding:?}");
 }
 
 #[test]

@@ -84,7 +84,9 @@ impl Submitter<'_> {
             Request::Accept => self.send(&AdminOperation::Accept).await.map(|()| Goal::Accepted),
             Request::Drain(node) => {
                 if layout.member(*node)?.standing == Standing::Leaving {
-                    return Err(invalid(format!("node {node} is being removed, and gives up its replicas anyway")));
+                    return Err(invalid(format!(
+                        "node {node} is being removed, so its replicas are moving off it anyway"
+                    )));
                 }
                 self.set_member_state(*node, Wanted::Draining).await?;
                 Ok(Goal::Drained(*node))
@@ -240,7 +242,7 @@ impl Submitter<'_> {
             return Err(no_replica(known, to));
         }
         if !standing.takes_replicas() {
-            return Err(invalid(format!("node {to} is {}, and takes no leaderships", standing.name())));
+            return Err(invalid(format!("node {to} is {}, so it can't become a leader", standing.name())));
         }
         if layout.supports_membership_changes() {
             let to_first = |shard: &Shard| {
@@ -281,7 +283,7 @@ fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeI
 fn no_replica(shard: &Shard, node: NodeId) -> Error {
     let name = shard_names(&[shard.shard]);
     invalid(format!(
-        "node {node} has no replica of {name}, or is to lose it; it has replicas on {}",
+        "node {node} has no replica of {name}, or is about to lose it; it has replicas on {}",
         describe_placement(shard)
     ))
 }
@@ -295,12 +297,12 @@ fn check_accepts_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Resul
     let known = layout.known_shard(shard)?;
     if !known.involves(node) && !member.has_free_space_for(known) {
         return Err(invalid(format!(
-            "the disk of node {node} has no room for shard {shard}; free some, or name another node"
+            "the disk of node {node} has too little free space for shard {shard}; free some, or name another node"
         )));
     }
     match member.standing {
         standing if standing.takes_replicas() => Ok(()),
-        other => Err(invalid(format!("node {node} is {}, and takes no replicas", other.name()))),
+        other => Err(invalid(format!("node {node} is {}, so it can't take replicas", other.name()))),
     }
 }
 
@@ -309,5 +311,7 @@ fn check_no_duplicates(nodes: &[NodeId]) -> Result<()> {
         return Err(invalid("a shard needs a replica on one node at least".to_owned()));
     }
     let twice = nodes.iter().enumerate().find(|(at, node)| nodes[..*at].contains(node));
-    twice.map_or(Ok(()), |(_, node)| Err(invalid(format!("node {node} is named twice; it holds one replica at most"))))
+    twice.map_or(Ok(()), |(_, node)| {
+        Err(invalid(format!("node {node} is named twice; a node can hold only one replica of a shard")))
+    })
 }

@@ -34,7 +34,7 @@ impl Layout {
             let report = match responses.get(&node.node).map(|responses| &responses.answer) {
                 Some(Ok(answer)) => Ok(report(&answer.status)),
                 Some(Err(reason)) => Err(reason.clone()),
-                None => Err("the cluster has changed too often to ask it".to_owned()),
+                None => Err("the cluster changed too often to query this node".to_owned()),
             };
 
             Node {

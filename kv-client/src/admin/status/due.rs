@@ -39,7 +39,7 @@ impl Layout {
         pending.extend(self.due_changes());
         if self.awaits_acceptance {
             pending.push(
-                "the cluster does not replace nodes or split shards by itself yet: see `kv node list --plan`"
+                "the cluster does not replace nodes or split shards automatically yet: see `kv node list --plan`"
                     .to_owned(),
             );
         }
@@ -54,7 +54,7 @@ impl Layout {
         let lacking: Vec<_> =
             self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.involves(node.node)).collect();
         let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_free_space_for(shard));
-        is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
+        is_full.then(|| format!("node {} waits: too little free disk space for another replica", node.node))
     }
 
     fn due_changes(&self) -> Vec<String> {
@@ -66,7 +66,7 @@ impl Layout {
             .collect();
         if let Some(bytes) = outlook.split_bytes.filter(|_| !outlook.oversized.is_empty()) {
             due.push(format!(
-                "{}: past the {} at which shards are split",
+                "{}: larger than the {} at which shards are split",
                 shard_names(&outlook.oversized),
                 size(bytes)
             ));
@@ -94,7 +94,7 @@ impl Layout {
                 } else if node.is_silent() {
                     obstacles.insert(node.node, ("is", "silent"));
                 } else if node.room_bytes.is_some_and(|room| room <= shard.data_bytes.unwrap_or(0) / 2) {
-                    obstacles.insert(node.node, ("lacks", "room"));
+                    obstacles.insert(node.node, ("is low on", "disk space"));
                 }
             }
         }

@@ -306,7 +306,7 @@ impl Layout {
         let nodes: Vec<_> = old.iter().map(|node| node.node).collect();
         let (run, them) = if nodes.len() == 1 { ("runs", "it") } else { ("run", "them") };
         let message = format!(
-            "{} {run} an older version, with which the members of a cluster can't change; upgrade {them} first",
+            "{} {run} an older version, which does not support membership changes; upgrade {them} first",
             node_names(&nodes)
         );
         Err(Error::not_applied(ErrorKind::Unsupported, message))
@@ -331,7 +331,7 @@ impl Layout {
     /// Fails with `Invalid` if `nodes` is empty or contains a node that was never a member.
     pub(crate) fn members(&self, nodes: &[NodeId]) -> Result<Vec<NodeId>> {
         if nodes.is_empty() {
-            return Err(invalid("no node is named".to_owned()));
+            return Err(invalid("no node was specified".to_owned()));
         }
         let left: BTreeSet<_> = nodes.iter().copied().filter(|node| !self.removed.contains(node)).collect();
         left.iter().try_for_each(|node| self.member(*node).map(drop))?;

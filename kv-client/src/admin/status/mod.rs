@@ -123,7 +123,7 @@ pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTre
         let newest = maps.filter(|newer| newer.version > map.version.0).max_by_key(|newer| newer.version);
         let Some(newer) = newest.cloned() else { break };
         if let Err(error) = routing.take(newer.clone()) {
-            tracing::warn!(error, "a node sent a map that can't be used");
+            tracing::warn!(error, "a node sent an invalid shard map");
             break;
         }
         map = map_from_wire(newer);

@@ -70,7 +70,7 @@ impl Outlook {
         let minutes = self.silent.get(&node)?;
         let fate = match self.hold {
             _ if !takes_replicas => "",
-            None => &format!("; at {} its replicas are made anew where other nodes can take them", self.repair_minutes),
+            None => &format!("; at {} its replicas are rebuilt where other nodes can take them", self.repair_minutes),
             Some(RepairHold::Paused) => "; repairs wait for `kv config unset repair-paused`",
             Some(RepairHold::Replacing) => "; its repair waits for that of another node",
             Some(RepairHold::ZoneSilent) => "; a whole zone is silent, so only `kv node remove` replaces it",

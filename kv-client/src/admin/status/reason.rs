@@ -111,7 +111,7 @@ impl Reason {
         let are = |nodes: &[NodeId]| if nodes.len() == 1 { "is" } else { "are" };
         match self {
             Self::NotTaken(reason) => format!("the operation is not accepted yet: {reason}"),
-            Self::Queued => "other changes come first".to_owned(),
+            Self::Queued => "queued behind other changes".to_owned(),
             Self::NoRoom => "no other node can take a replica; add a node".to_owned(),
 
             Self::NoLeader { silent } if silent.is_empty() => "there is no leader".to_owned(),
@@ -120,7 +120,7 @@ impl Reason {
             }
             Self::Silent { nodes } => format!("{} {} silent", node_names(nodes), are(nodes)),
             Self::Unreachable { links } => links.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
-            Self::DisksFull { nodes } => format!("too little disk is free on {}", node_names(nodes)),
+            Self::DisksFull { nodes } => format!("too little free disk space on {}", node_names(nodes)),
 
             Self::SendingFiles { node, sent_bytes, bytes } => {
                 format!("{} % of {} sent to node {node}", percent(*sent_bytes, *bytes), size(*bytes))
@@ -145,7 +145,9 @@ impl Reason {
                 let copy = if copying.len() == 1 { "copies" } else { "copy" };
                 format!("{} {copy} the upper half of its keys for the new shard {into}", node_names(copying))
             }
-            Self::HandingOver { from, to } => format!("node {from} still leads, and hands over to node {to}"),
+            Self::HandingOver { from, to } => {
+                format!("node {from} still leads, and is transferring leadership to node {to}")
+            }
             Self::Leaving { nodes } => {
                 let (hold, leave) = if nodes.len() == 1 { ("holds", "leaves") } else { ("hold", "leave") };
                 format!("{} {hold} no replica any more, and {leave} the cluster", node_names(nodes))

@@ -252,7 +252,7 @@ impl Admin {
 
         Err(Error::not_applied(
             last.kind(),
-            format!("this needs a leader of the meta shard, and none has served: {last}"),
+            format!("this needs the meta shard's leader, but none served the request: {last}"),
         ))
     }
 }

@@ -173,11 +173,11 @@ impl NearCache {
             Ok(Some(changes)) => Reply::Changes(changes),
             Ok(None) => Reply::HistoryLost,
             Err(error) if error.kind() == ErrorKind::Denied => {
-                tracing::warn!(%error, "the near-cache is not used; it needs the right to read its whole prefix");
+                tracing::warn!(%error, "the near-cache is not used; it needs permission to read its whole prefix");
                 Reply::Refused
             }
             Err(error) => {
-                tracing::debug!(%error, "the near-cache got no proof from a shard");
+                tracing::debug!(%error, "the near-cache could not validate its entries with a shard");
                 Reply::Failed
             }
         }

@@ -149,7 +149,7 @@ impl Scan {
         drop(answers);
         let page = merge.next_page();
         if page.is_empty() && !has_asked {
-            return Err(Error::not_applied(ErrorKind::Internal, "a shard has sent keys that the scan did not ask for"));
+            return Err(Error::not_applied(ErrorKind::Internal, "a shard sent keys that the scan did not ask for"));
         }
         Ok(Some((page, (this, merge))))
     }

@@ -79,7 +79,7 @@ impl Watch {
         if range.is_empty() {
             return Err(Error::not_applied(
                 ErrorKind::Invalid,
-                "the range is empty: its end is not above its beginning",
+                "the range is empty: its end is not greater than its start",
             ));
         }
         let start = match self.after {

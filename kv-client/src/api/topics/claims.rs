@@ -192,7 +192,7 @@ impl Claims {
         check_count(batch)?;
         let claimer = Arc::new(Claimer {
             name: name_of(group.name())?,
-            visibility: time_of("a visibility time", visibility)?,
+            visibility: time_of("a visibility timeout", visibility)?,
             layout: group.topic.read_layout(None).await?,
             group,
             bytes_max,
@@ -266,7 +266,7 @@ impl fmt::Debug for Claims {
 
 fn check_count(count: usize) -> Result<()> {
     if !(1..=BATCH_MAX).contains(&count) {
-        return Err(invalid(format!("a consumer claims 1 to {BATCH_MAX} messages at once")));
+        return Err(invalid(format!("a consumer can claim 1 to {BATCH_MAX} messages at once")));
     }
     Ok(())
 }

@@ -39,8 +39,8 @@ impl CommandLimiter {
 
         let (name, number) = partition.name();
         let message = format!(
-            "partition {number} of the topic {name} lists far more messages or retries than it stores; if their keys were \
-             deleted, repeat the call to go on, and otherwise delete or restore the damaged topic"
+            "partition {number} of the topic {name} lists far more messages or retries than it stores; if their keys \
+             were deleted, repeat the call to continue; otherwise delete or restore the corrupt topic"
         );
         Err(invalid(message).with_outcome(Outcome::Unknown))
     }

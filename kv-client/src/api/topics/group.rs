@@ -70,13 +70,13 @@ impl Disposition {
             Verdict::Done => topic::Verdict::Done,
             Verdict::Release => topic::Verdict::Release,
             Verdict::RetryAfter(pause) => topic::Verdict::RetryAfter(pause_of(pause)?),
-            Verdict::Extend(time) => topic::Verdict::Extend(time_of("a visibility time", time)?),
+            Verdict::Extend(time) => topic::Verdict::Extend(time_of("a visibility timeout", time)?),
         }))
     }
 }
 
 fn pause_of(pause: Duration) -> Result<Ttl> {
-    time_of("a pause", pause.max(Duration::from_millis(1)))
+    time_of("a delay", pause.max(Duration::from_millis(1)))
 }
 
 impl Topic {
@@ -321,6 +321,6 @@ impl FromStr for DeliveryId {
             let partition = partition.parse().ok().filter(|number| *number < PARTITIONS_MAX)?;
             Some(Self { topic_id: (ids >> 64) as u64, partition, offset: offset.parse().ok()?, token: ids as u64 })
         };
-        parse().ok_or_else(|| invalid("this is no id of a delivery; give one that a claim has returned"))
+        parse().ok_or_else(|| invalid("this is not a delivery id; use one that a claim returned"))
     }
 }

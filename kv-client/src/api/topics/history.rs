@@ -30,7 +30,7 @@ impl Topic {
     /// between 1 and 128.
     pub async fn history(&self, partition: u32, before: Option<u64>, limit: usize) -> Result<Vec<Message>> {
         if !(1..=BATCH_MAX).contains(&limit) {
-            return Err(invalid(format!("the limit of a page of history is 1 to {BATCH_MAX} messages")));
+            return Err(invalid(format!("the limit of a history page must be 1 to {BATCH_MAX} messages")));
         }
         let layout = self.read_layout(None).await?;
         let Some(partition) = layout.partitions.get(partition as usize) else {

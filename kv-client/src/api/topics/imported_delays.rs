@@ -117,8 +117,8 @@ impl Topic {
 
     fn delays_are_late(&self, error: &Error) -> Error {
         let message = format!(
-            "{}. The topic {} is written, but its delayed messages may come up to an hour late; to avoid that, delete the \
-             topic and write it again",
+            "{}. The topic {} is written, but its delayed messages may be delivered up to an hour late; to avoid that, \
+             delete the topic and write it again",
             error.message(),
             self.name()
         );

@@ -101,7 +101,7 @@ impl Topic {
         let partitions = partitions_of(&name_of(self.name())?, options.partitions)?;
         let groups: BTreeSet<_> = options.groups.iter().map(|group| name_of(group)).collect::<Result<_>>()?;
         if groups.len() > GROUPS_MAX {
-            return Err(invalid(format!("a topic has at most {GROUPS_MAX} groups")));
+            return Err(invalid(format!("a topic can have at most {GROUPS_MAX} groups")));
         }
 
         let topic_id = fastrand::u64(1..);
@@ -111,7 +111,8 @@ impl Topic {
         let has_extra = extra.is_ordered || extra.tuning != Tuning::default();
         if has_extra && partitions.len() > PARTITIONS_WITH_EXTRA_MAX {
             return Err(invalid(format!(
-                "a new topic that is ordered, or has a backoff or a window of its own, has at most {PARTITIONS_WITH_EXTRA_MAX} partitions"
+                "a new topic that is ordered, or has a backoff or its own deduplication window, can have at most \
+                 {PARTITIONS_WITH_EXTRA_MAX} partitions"
             )));
         }
         self.check_name_is_free().await?;
@@ -165,7 +166,7 @@ impl Topic {
             None => Ok(()),
             Some(anew) if anew.id != layout.id => Err(self.already_exists_error()),
             Some(_) => {
-                let message = format!("the deletion of the topic {} has not ended; delete it again", self.name());
+                let message = format!("the deletion of the topic {} has not finished; delete it again", self.name());
                 Err(Error::not_applied(ErrorKind::NotFound, message))
             }
         }
@@ -264,7 +265,7 @@ impl Topic {
         };
         let foreign = || {
             invalid(format!(
-                "the key {0}{SETTINGS} is not that of a topic; restore it, or delete the prefix {0}",
+                "the key {0}{SETTINGS} does not hold topic settings; restore it, or delete the prefix {0}",
                 self.prefix()
             ))
         };
@@ -281,7 +282,7 @@ pub(super) fn parse_settings(topic: &Name, settings: &[u8]) -> Option<(u64, Vec<
 
 pub(super) fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> {
     if !(1..=PARTITIONS_MAX).contains(&count) {
-        return Err(invalid(format!("a topic has 1 to {PARTITIONS_MAX} partitions")));
+        return Err(invalid(format!("a topic must have 1 to {PARTITIONS_MAX} partitions")));
     }
     (0..count).map(|number| Ok(Partition::new(topic, number)?)).collect()
 }

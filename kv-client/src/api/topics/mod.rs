@@ -209,7 +209,7 @@ fn invalid(message: impl Into<String>) -> Error {
 }
 
 fn unexpected_result() -> Error {
-    Error::not_applied(ErrorKind::Internal, "the result does not fit the command").with_outcome(Outcome::Unknown)
+    Error::not_applied(ErrorKind::Internal, "the result does not match the command").with_outcome(Outcome::Unknown)
 }
 
 /// Converts the error from one step of a multi-step call into the error for the whole call. If other steps may have
@@ -218,12 +218,13 @@ fn partial_failure(error: Error, has_changed: bool) -> Error {
     if !has_changed || error.outcome() == Outcome::Unknown {
         return error;
     }
-    Error::not_applied(error.kind(), format!("{}; a part of the call is done, and it can be repeated", error.message()))
+    Error::not_applied(error.kind(), format!("{}; the call was partly applied, and can be retried", error.message()))
         .with_outcome(Outcome::Unknown)
 }
 
 /// Converts a duration option to a `Ttl`, rounding up to whole milliseconds. `what` names the option in the error for
 /// an out-of-range value.
 fn time_of(what: &str, time: Duration) -> Result<types::Ttl> {
-    crate::model::operation::ttl_of(time).map_err(|_| invalid(format!("{what} is between 1 millisecond and 100 years")))
+    crate::model::operation::ttl_of(time)
+        .map_err(|_| invalid(format!("{what} must be between 1 millisecond and 100 years")))
 }

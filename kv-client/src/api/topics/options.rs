@@ -134,10 +134,10 @@ impl TopicOptions {
 
     pub(super) fn tuning(&self) -> Result<Tuning> {
         let tuning = Tuning {
-            backoff_min: time_of("a pause of the backoff", self.min_backoff)?,
-            backoff_max: time_of("a pause of the backoff", self.max_backoff)?,
+            backoff_min: time_of("a backoff delay", self.min_backoff)?,
+            backoff_max: time_of("a backoff delay", self.max_backoff)?,
             dedup_window: time_of("", self.dedup_window)
-                .map_err(|_| invalid("the window of deduplication is between 1 millisecond and one day"))?,
+                .map_err(|_| invalid("the deduplication window must be between 1 millisecond and one day"))?,
         };
         tuning.check()?;
         Ok(tuning)
@@ -145,12 +145,12 @@ impl TopicOptions {
 
     pub(super) fn limits(&self) -> Result<Limits> {
         if [self.max_messages, self.max_bytes, self.max_attempts.map(u64::from)].contains(&Some(0)) {
-            return Err(invalid("a limit of a topic is at least 1"));
+            return Err(invalid("a topic limit must be at least 1"));
         }
         Ok(Limits {
             messages_max: self.max_messages.unwrap_or(0),
             bytes_max: self.max_bytes.unwrap_or(0),
-            age_max: self.max_age.map(|age| time_of("the greatest age", age)).transpose()?,
+            age_max: self.max_age.map(|age| time_of("the maximum age", age)).transpose()?,
             attempts_max: self.max_attempts.unwrap_or(0),
             drops_oldest: self.when_full == WhenFull::DropOldest,
             is_queue: self.is_queue,

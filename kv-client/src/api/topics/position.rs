@@ -122,8 +122,6 @@ impl FromStr for Position {
             let (topic_id, cursors) = text.trim().split_once('.')?;
             Some(Self { topic_id: hex(topic_id)?, cursors: cursors.split('.').map(cursor).collect::<Option<_>>()? })
         };
-        parse().ok_or_else(|| {
-            invalid("this is no position in a topic; give the whole text that a subscriber has returned")
-        })
+        parse().ok_or_else(|| invalid("this is not a topic position; give the whole text that a subscriber returned"))
     }
 }

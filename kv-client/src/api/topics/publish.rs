@@ -174,7 +174,7 @@ impl Publish {
 
     fn action(&self) -> Result<TopicAction> {
         if self.messages.is_empty() {
-            return Err(invalid("the batch has no message"));
+            return Err(invalid("the batch has no messages"));
         }
         let delay = self.delay.map(|delay| time_of("a delay", delay)).transpose()?;
         let stored = |message: &TopicMessage| match delay {
@@ -308,7 +308,5 @@ impl TopicStep for TopicPart {
 }
 
 fn one_partition() -> Error {
-    invalid(
-        "a transaction either publishes to one partition, or acknowledges in one partition for one group; divide it",
-    )
+    invalid("a transaction either publishes to one partition, or acknowledges in one partition for one group; split it")
 }

@@ -20,7 +20,7 @@ impl Topic {
     pub(super) fn foreign_delivery(&self) -> Error {
         let name = self.name();
         let message =
-            format!("this delivery is of another topic, or the topic {name} was deleted since; check the name");
+            format!("this delivery belongs to another topic, or the topic {name} was deleted since; check the name");
         Error::not_applied(ErrorKind::NotFound, message)
     }
 
@@ -40,11 +40,11 @@ impl Topic {
                 format!("{} of its messages are delayed; wait until they are due", extra.delayed.count)
             }
             Some(group) => format!(
-                "its slowest group is {}, with {} waiting, {} pending and {} dead; let that catch up or remove it",
+                "its slowest group is {}, with {} waiting, {} pending and {} dead; let it catch up or remove it",
                 group.name, group.waiting, group.pending, group.dead
             ),
             None if head.limits.is_queue => "it has no group; start a consumer".to_owned(),
-            None => "it is no queue, so consumers free nothing; let it drop the oldest".to_owned(),
+            None => "it is not a queue, so consuming frees no space; let it drop the oldest messages".to_owned(),
         };
         let (topic, number) = command.partition.name();
         let message = format!("partition {number} of the topic {topic} is full: {advice}, or raise the limits");

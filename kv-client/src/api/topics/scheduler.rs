@@ -144,7 +144,7 @@ async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry
 }
 
 pub(super) fn ended() -> Error {
-    Error::not_applied(ErrorKind::Internal, "the runtime of the client has ended")
+    Error::not_applied(ErrorKind::Internal, "the client's runtime has shut down")
 }
 
 /// A reader that fetches a topic's messages in batches.

@@ -90,7 +90,7 @@ impl Subscribe {
         let cursors = match &self.start {
             Start::At(position) if position.topic_id != topic_id => return Err(history_lost(&topic)),
             Start::At(position) if position.cursors.len() != count => {
-                return Err(invalid("the position is cut short; give its whole text"));
+                return Err(invalid("the position is truncated; give its whole text"));
             }
             Start::At(position) => position.cursors.clone(),
             Start::Oldest | Start::Now | Start::Offset(_) | Start::Time(_) | Start::Last(_) => {
@@ -333,7 +333,8 @@ fn item_of(partition: &Partition, offset: u64, entry: &Entry) -> Item {
 fn history_lost(topic: &Topic) -> Error {
     let name = topic.name();
     let message = format!(
-        "the position is of another topic, or {name} was restored or created anew since; subscribe from the start, or from now"
+        "the position belongs to another topic, or {name} was restored or created anew since; subscribe from the \
+         start, or from now"
     );
     Error::not_applied(ErrorKind::HistoryLost, message)
 }

@@ -43,7 +43,7 @@ impl Cloud {
     pub(super) fn new(vendor: Vendor, url: Url, given: BTreeMap<String, String>, timeout: Duration) -> Result<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if !url.host_str().unwrap_or_default().bytes().all(is_plain) {
-            return Err(Error::Invalid("the name of a bucket has only letters, digits, '.', '-' and '_'".to_owned()));
+            return Err(Error::Invalid("a bucket name may contain only letters, digits, '.', '-' and '_'".to_owned()));
         }
 
         // Override `object_store`'s default request timeout of 30 s.
@@ -117,7 +117,7 @@ impl Cloud {
             self.settings.iter().rfind(|(name, _)| is_store(name)).filter(|(_, url)| url.starts_with("http://"));
         match plain {
             Some((name, _)) if !allows_http => Err(Error::Invalid(format!(
-                "{} has no TLS; use https://, or set {}ALLOW_HTTP=true",
+                "{} does not use TLS; use https://, or set {}ALLOW_HTTP=true",
                 name.to_ascii_uppercase(),
                 self.vendor.variables()
             ))),
@@ -149,7 +149,7 @@ impl Vendor {
         }
 
         // A secret created from a file has that file's trailing newline, and possibly a byte-order mark.
-        let value = str::from_utf8(value.as_bytes()).map_err(|_| "is no UTF-8; set it anew".to_owned())?;
+        let value = str::from_utf8(value.as_bytes()).map_err(|_| "is not valid UTF-8; set it again".to_owned())?;
         let value = value.trim_start_matches('\u{feff}').trim();
         let is = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
         match () {
@@ -179,7 +179,7 @@ type Checked<T = ()> = std::result::Result<T, String>;
 
 fn check_characters(value: &str, is_allowed: impl Fn(u8) -> bool) -> Checked {
     match value.bytes().position(|byte| !is_allowed(byte)) {
-        Some(at) => Err(format!("has a character at byte {} that does not belong there; set it anew", at + 1)),
+        Some(at) => Err(format!("has an invalid character at byte {}; set it again", at + 1)),
         None => Ok(()),
     }
 }
@@ -215,12 +215,12 @@ fn read_text(path: &str) -> Checked<String> {
     }
     let bytes =
         std::fs::read(path).map_err(|error| format!("names a file that can't be read: {error}; it {NO_PATH}"))?;
-    text::decode(&bytes).map_err(|error| format!("names a file that is no text: {error}"))
+    text::decode(&bytes).map_err(|error| format!("names a file that is not text: {error}"))
 }
 
 fn google_key(text: &str) -> Checked<String> {
     match serde_json::from_str::<serde_json::Value>(text) {
         Ok(key) if key["private_key"].is_string() => Ok(text.to_owned()),
-        _ => Err("gives no key of a service account; that is a JSON object with a \"private_key\"".to_owned()),
+        _ => Err("gives no key of a service account; expected a JSON object with a \"private_key\"".to_owned()),
     }
 }

@@ -80,7 +80,7 @@ impl Directory {
         Some(match is_open() {
             true => {
                 format!(
-                    "every user can read the backups in {}; close it with chmod, or use --encrypt-to",
+                    "every user can read the backups in {}; restrict access with chmod, or use --encrypt-to",
                     shown_path(&files)
                 )
             }

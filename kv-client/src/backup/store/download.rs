@@ -180,7 +180,7 @@ impl<'a> Download<'a> {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Err(self.corruption_error(object, "is missing")),
             Err(failure) if failure.cause == Cause::Archived => {
-                return Err(self.corruption_error(object, "is archived; have the store fetch it back"));
+                return Err(self.corruption_error(object, "is archived; restore it from the archive tier"));
             }
             Err(failure) if failure.cause == Cause::Disk => {
                 self.record_corruption(object);

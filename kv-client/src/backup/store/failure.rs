@@ -104,7 +104,7 @@ fn advice_on_file(error: &io::Error) -> (Cause, &'static str) {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (Cause::Full, FULL),
         io::ErrorKind::PermissionDenied => {
-            (Cause::Refused, "run the command as the directory's owner, or give this user all of it with `chown -R`")
+            (Cause::Refused, "run the command as the directory's owner, or make this user its owner with `chown -R`")
         }
         _ if error.raw_os_error() == Some(DISK_ERROR) => (Cause::Disk, "check that disk"),
         _ => (Cause::Refused, ""),
@@ -135,12 +135,12 @@ impl<'a> ErrorResponse<'a> {
         let status = self.status.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or(500);
         match (self.code, status) {
             ("InvalidObjectState" | "BlobArchived", _) => {
-                (Cause::Archived, "fetch it back from the archive, and keep lifecycle rules away from this path")
+                (Cause::Archived, "restore it from the archive tier, and keep lifecycle rules away from this path")
             }
             (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL),
             (_, 507) => (Cause::Full, FULL),
             ("NoSuchUpload" | "InvalidPart" | "InvalidBlockList", _) => {
-                (Cause::Broken, "see that nothing aborts running uploads there")
+                (Cause::Broken, "make sure that nothing aborts running uploads there")
             }
             ("NoSuchBucket" | "ContainerNotFound", _) => (Cause::Refused, "create the bucket, or correct the URL"),
             ("AuthorizationHeaderMalformed" | "PermanentRedirect", _) => (Cause::Refused, REGION),

@@ -77,7 +77,7 @@ impl Store {
     pub(super) async fn record_corruption(&self, file: &str) {
         if let Err(failure) = self.put(DAMAGED, file, "").await {
             self.tracker.warn(format!(
-                "the damage is not noted in the store, so take the next backup with --full: {}",
+                "the corruption could not be recorded in the store, so take the next backup with --full: {}",
                 failure.text
             ));
         }

@@ -89,7 +89,7 @@ impl Store {
             |other: &Result<Backup>| other.as_ref().is_ok_and(|other| other.cluster == found.cluster);
         if found.cluster != cluster && !self.list().await?.iter().all(is_of_same_cluster) {
             return Err(Error::Invalid(format!(
-                "{} has backups of several clusters, or damaged ones; {advice}",
+                "{} has backups of several clusters, or corrupt ones; {advice}",
                 self.url
             )));
         }

@@ -32,7 +32,7 @@ fn why_no_identity(line: &str) -> &'static str {
             "shows that the file is encrypted itself; use `age -d FILE | kv ... --identity -`"
         }
         () if begins("AGE-SECRET-KEY-") => "has a secret key that is cut short or altered; copy it again, in one line",
-        () => "has no secret key; that begins with AGE-SECRET-KEY-, as age-keygen writes it",
+        () => "has no secret key; a secret key begins with AGE-SECRET-KEY-, as age-keygen writes it",
     }
 }
 

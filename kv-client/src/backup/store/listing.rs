@@ -65,7 +65,7 @@ impl Store {
             At::Id(id) => id.len() >= SHORT_ID_DIGITS_MIN && listed.id.starts_with(id),
         });
         let what = match (fitting.next(), fitting.next()) {
-            (Some(_), Some(_)) if matches!(at, At::Id(_)) => "several backups whose ids begin so; write more digits",
+            (Some(_), Some(_)) if matches!(at, At::Id(_)) => "several backups with that id prefix; write more digits",
             (Some(listed), _) => return Ok(listed),
             _ if all.is_empty() => "no backup",
             _ => "no such backup; `kv backup list` shows those it has",

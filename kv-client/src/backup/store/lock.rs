@@ -149,8 +149,9 @@ impl<'a> StoreLock<'a> {
             others.retain(|name, _| is_hex(name, 16));
 
             if others.values().any(|other| other.size == 0 && age(other, now) < STALE_AFTER) {
-                refusal =
-                    format!("another backup is writing to {url}; wait for its end, or for a minute if it was killed");
+                refusal = format!(
+                    "another backup is writing to {url}; wait for it to finish, or for a minute if it was killed"
+                );
                 lock(&self.state).renewed = None;
                 self.release().await;
                 sleep(Duration::from_millis(fastrand::u64(..300))).await;

@@ -211,11 +211,11 @@ impl ListedManifest {
             format: u32,
         }
         let name = &self.object.location;
-        let advice = format!("put a copy back, or give it up with `kv backup remove URL {}`", self.id);
+        let advice = format!("put a copy back, or discard the backup with `kv backup remove URL {}`", self.id);
         let damaged = || Error::Damaged(format!("the manifest {name} is cut short or altered; {advice}"));
         let head = serde_json::from_slice::<Head>(bytes).ok().filter(|_| sha256(bytes).starts_with(&self.id));
         if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&head.ok_or_else(damaged)?.format) {
-            return Err(Error::Invalid(format!("a later version of kv has written {name}; use that version")));
+            return Err(Error::Invalid(format!("a later version of kv wrote {name}; use that version")));
         }
         let manifest = serde_json::from_slice(bytes).ok().filter(|manifest: &Manifest| {
             cover_the_ring(manifest.shards.iter().filter_map(|shard| shard.to_read().arc))

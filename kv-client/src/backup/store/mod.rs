@@ -208,7 +208,9 @@ fn parse(text: &str) -> Result<Address> {
     // Don't include the URL in the error, since it may contain a password.
     let wrong = || {
         let forms = "a directory, file:///PATH, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH";
-        Error::Invalid(format!("the place of backups is {forms}; credentials and an endpoint come from variables"))
+        Error::Invalid(format!(
+            "the place of backups is {forms}; credentials and an endpoint come from environment variables"
+        ))
     };
     // A URL with a missing slash must not be mistaken for a directory.
     if !text.is_empty() && !text.split('/').next().is_some_and(|first| first.contains(':')) {
@@ -232,7 +234,7 @@ fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -
             return Err(std::io::Error::other(format!("{missing}; mount it, or choose another directory")));
         }
         // Only warn, because fstab may be out of date and scheduled backups have written here before.
-        Some(missing) => tracker.warn(format!("{missing}; these backups are on the disk below it")),
+        Some(missing) => tracker.warn(format!("{missing}; these backups are on the disk underneath the mount point")),
         None => {}
     }
     if may_create {

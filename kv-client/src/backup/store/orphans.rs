@@ -98,11 +98,11 @@ impl Store {
     }
 
     pub(super) fn advice_on_orphans(&self) -> String {
-        format!("put the manifests back, or give the files up with `kv backup prune {} --orphans`", self.url)
+        format!("put the manifests back, or delete the files with `kv backup prune {} --orphans`", self.url)
     }
 
     fn manifests_are_missing(&self) -> String {
-        format!("the store has files of backups, but no manifest in {MANIFESTS}/; {}", self.advice_on_orphans())
+        format!("the store has backup files, but no manifest in {MANIFESTS}/; {}", self.advice_on_orphans())
     }
 
     async fn awaits_first_backup(&self) -> Result<bool> {

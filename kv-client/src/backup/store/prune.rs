@@ -194,9 +194,9 @@ impl Store {
             let mut pins = self.pins(&lock).await?;
             pins.retain(|pin| doomed.contains_key(&pin.backup));
             if let Some(Pin { backup, .. }) = pins.iter().find(|pin| pin.is_active && !ends_pins) {
-                let advice = "if that restore has ended or is given up, add --force";
+                let advice = "if that restore has finished or was abandoned, add --force";
                 return Err(Error::Invalid(format!(
-                    "a restore of backup {backup} has begun within two days; {advice}"
+                    "a restore of backup {backup} began within the last two days; {advice}"
                 )));
             }
             markers.extend(pins.into_iter().map(|pin| pin.object));
@@ -331,7 +331,7 @@ impl Store {
 
             if is_last_useful && !is_kept {
                 self.tracker.warn(format!(
-                    "backup {0} stays, since all later ones are empty or damaged; once you no longer need its keys, \
+                    "backup {0} stays, since all later ones are empty or corrupt; once you no longer need its keys, \
                      `kv backup remove {1} {0}` removes it",
                     backup.id, self.url
                 ));

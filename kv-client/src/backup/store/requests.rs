@@ -189,8 +189,10 @@ impl Store {
         let inner = object.to_string();
         if self.in_directory("write to", move |directory| directory.chown_to_owner(&inner)).await? == Some(false) {
             let consequence = "so that user's own backups there will fail until you run `chown -R`";
-            self.tracker
-                .warn(format!("root may not give its files in {} to the directory's owner, {consequence}", self.url));
+            self.tracker.warn(format!(
+                "root is not permitted to chown its files in {} to the directory's owner, {consequence}",
+                self.url
+            ));
         }
         Ok(())
     }

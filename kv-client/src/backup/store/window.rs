@@ -68,7 +68,7 @@ impl Store {
         let place = |backup: &Backup| all.iter().position(|listed| listed.id == backup.id).unwrap_or(all.len());
         let is_reversed = matches!((from, to), (WindowEnd::Time(from), WindowEnd::Time(to)) if from.start() > to.end());
         if is_reversed || place(&earlier) > place(&later) {
-            return Err(Error::Invalid("--from lies after --to; swap them".to_owned()));
+            return Err(Error::Invalid("--from is later than --to; swap them".to_owned()));
         }
         if earlier.id == later.id {
             return Err(Error::Invalid(format!(
@@ -158,8 +158,8 @@ impl Window {
         });
         pairs.collect::<Option<_>>().ok_or_else(|| {
             Error::Invalid(format!(
-                "a recovery or a restore lies between the backups {0} and {1}, so they are of different histories; choose \
-                 two on one side of it, or use `kv restore` with --prefix and --at {0}",
+                "a recovery or a restore lies between the backups {0} and {1}, so they belong to different histories; \
+                 choose two on one side of it, or use `kv restore` with --prefix and --at {0}",
                 earlier.id, later.id
             ))
         })

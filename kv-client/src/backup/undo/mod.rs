@@ -193,7 +193,7 @@ impl Undo {
     ) -> Result<UndoReport> {
         let Comparison { store, window, .. } = &self.comparison;
         if client.cluster_id().await? != window.later.cluster {
-            return Err(Error::Invalid("the backups are of another cluster; check the endpoints".to_owned()));
+            return Err(Error::Invalid("the backups belong to another cluster; check the endpoints".to_owned()));
         }
         let bytes = self.pairs.iter().map(|(pair, kept)| match kept {
             Some(kept) => bytes_of(kept) as u64,

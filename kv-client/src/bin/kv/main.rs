@@ -53,7 +53,7 @@ fn main() -> std::process::ExitCode {
     };
 
     if let Err(error) = signals::emulate_default_handlers() {
-        return Exit::Failure(format!("signals can't be received: {error}")).report();
+        return Exit::Failure(format!("can't install signal handlers: {error}")).report();
     }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -39,8 +39,8 @@ const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MI
 /// leave the first attempt's snapshot open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 
-const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages come late; \
-    spread them over more clients";
+const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages are \
+    delayed; spread them over more clients";
 
 /// The target and timeout that the router chose for one attempt.
 struct PlannedAttempt {
@@ -295,7 +295,7 @@ impl Execution {
             LinkError::TimedOut | LinkError::Unresponsive { was_sent: true } => Failure::NoAnswer,
             LinkError::Unresponsive { was_sent: false } => Failure::NotSent,
             LinkError::NewStream => Failure::NewStream,
-            LinkError::Full => Failure::LocalBackpressure(congested("too many operations wait for one node")),
+            LinkError::Full => Failure::LocalBackpressure(congested("too many operations are queued for one node")),
             LinkError::Congested => {
                 Failure::LocalBackpressure(congested("the operation waited in the queue for too long"))
             }

@@ -177,7 +177,7 @@ impl Cluster {
             return Ok(stamp);
         }
         timeout_at(execution.deadline, window.take_when_available()).await.map_err(|_| {
-            let message = format!("{WINDOW_MAX} writes to shard {shard} are under way and the oldest is not done");
+            let message = format!("{WINDOW_MAX} writes to shard {shard} are in flight and the oldest has not finished");
             execution.failure(ErrorKind::Overloaded, message)
         })
     }

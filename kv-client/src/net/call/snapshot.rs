@@ -49,7 +49,7 @@ impl Cluster {
             let next = execution.next().await.map_err(|error| explain_opening(error, refusal.as_deref()))?;
             let Next::Send(sending) = next else { continue };
             if is_abandoned() {
-                return Err(execution.failure(ErrorKind::Timeout, "the caller no longer waits for the snapshot"));
+                return Err(execution.failure(ErrorKind::Timeout, "the caller is no longer waiting for the snapshot"));
             }
             let Some(result) = execution.send(&sending, snapshot_open_to_wire(range)).await else { continue };
 
@@ -117,7 +117,7 @@ impl Cluster {
     ) -> Result<Option<v1::result::Result>> {
         let unreachable = |reason: &str| {
             self.routing.map_wanted.notify_one();
-            let message = format!("node {node}, which keeps the snapshot, can't be reached ({reason})");
+            let message = format!("node {node}, which holds the snapshot, can't be reached ({reason})");
             Error::of_snapshot(ErrorKind::Unavailable, message)
         };
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
@@ -131,11 +131,11 @@ impl Cluster {
                 Error::not_applied(ErrorKind::Denied, reason.to_string())
             }
             LinkError::TimedOut | LinkError::Unresponsive { .. } => {
-                let message = format!("node {node}, which keeps the snapshot, did not answer in time");
+                let message = format!("node {node}, which holds the snapshot, did not answer in time");
                 Error::of_snapshot(ErrorKind::Timeout, message)
             }
             LinkError::Full | LinkError::Congested | LinkError::NewStream => {
-                congested("too many operations wait for one node").into()
+                congested("too many operations are queued for one node").into()
             }
         })
     }

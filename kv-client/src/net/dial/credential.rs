@@ -42,17 +42,17 @@ pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
 
     let is_word = token.len() <= TOKEN_BYTES_MAX && token.bytes().all(|byte| byte.is_ascii_graphic());
     let bearer = format!("Bearer {token}").parse::<AsciiMetadataValue>().ok().filter(|_| is_word);
-    let mut bearer = bearer.ok_or_else(|| invalid("this is no token; a token is one word that begins with kv_"))?;
+    let mut bearer = bearer.ok_or_else(|| invalid("this is not a token; a token is one word that begins with kv_"))?;
     bearer.set_sensitive(true);
     metadata.insert(AUTHORIZATION, bearer);
     if let Some(user) = &settings.user {
-        metadata.insert(USER, user.parse().map_err(|_| invalid("the address has no valid name of a user"))?);
+        metadata.insert(USER, user.parse().map_err(|_| invalid("the address has no valid user name"))?);
     }
     Ok(metadata)
 }
 
 /// The error message for an attempt to send a token to a remote address without TLS.
-pub(crate) const NEEDS_TLS: &str = "a token goes to another machine only over TLS; add ?tls=ca.pem to the address";
+pub(crate) const NEEDS_TLS: &str = "a token is sent to another machine only over TLS; add ?tls=ca.pem to the address";
 
 /// Returns whether `address` is `localhost` or a loopback IP address.
 pub(crate) fn is_loopback(address: &str) -> bool {

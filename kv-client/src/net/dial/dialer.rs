@@ -148,7 +148,7 @@ impl Dialer {
         match answer.map(|answer| convert::cluster(&answer.get_ref().cluster)) {
             Ok(Some(found)) if found == expected => Ok(None),
             Ok(Some(found)) => Err(wrong_cluster_error(found, expected)),
-            Ok(None) => Ok(Some(Status::unavailable("it names no cluster"))),
+            Ok(None) => Ok(Some(Status::unavailable("it did not report a cluster id"))),
             Err(refusal) => Ok(Some(refusal)),
         }
     }
@@ -219,7 +219,7 @@ async fn reload_tls(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConf
     let mut last = lock(last);
     match loaded {
         Ok(config) => *last = config,
-        Err(reason) => tracing::warn!(reason, "the client goes on with the certificates that it read last"),
+        Err(reason) => tracing::warn!(reason, "the client keeps using the certificates that it last loaded"),
     }
     Arc::clone(&last)
 }

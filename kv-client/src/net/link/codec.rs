@@ -119,7 +119,7 @@ impl Decoder for BatchDecoder {
             message.message = Some(Batch(BatchResponse { results, map: None }));
         }
         message.merge(bytes).map_err(|error| {
-            Status::invalid_argument(format!("these bytes are no message of kv's protocol: {error}"))
+            Status::invalid_argument(format!("the data is not a valid kv protocol message: {error}"))
         })?;
 
         if let Some(Batch(batch)) = &message.message {

@@ -117,7 +117,7 @@ impl Task {
 
         let first = incoming.message().await.map_err(|status| describe(&status))?.and_then(|first| first.message);
         let Some(Message::Welcome(welcome)) = first else {
-            return Err("it does not answer as a kv node does".to_owned());
+            return Err("it does not respond like a kv node".to_owned());
         };
         // The address may now belong to a different node, whose responses the router must not attribute to this one.
         if welcome.node != self.node.0 {

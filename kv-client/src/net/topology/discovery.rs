@@ -149,8 +149,8 @@ impl<'a> PendingEndpoints<'a> {
                     let one = routing.cluster();
                     let other = found.cluster;
                     let message = format!(
-                        "{endpoint} belongs to another cluster ({other}) than {first} ({one}); leave one of them out, or \
-                         name the cluster with ?cluster=ID behind the addresses"
+                        "{endpoint} belongs to another cluster ({other}) than {first} ({one}); leave one of them out, \
+                         or name the cluster with ?cluster=ID after the addresses"
                     );
                     return Err(Error::not_applied(ErrorKind::WrongCluster, message));
                 }

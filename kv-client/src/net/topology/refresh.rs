@@ -86,11 +86,11 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
                 until = until.min(Instant::now() + REFRESH_INTERVAL_MIN);
                 routing.node_answered_at(found.node, address);
                 if let Err(error) = routing.handle_map_response(found.node, found.map) {
-                    tracing::warn!(error, address, "a node sent a map that can't be used");
+                    tracing::warn!(error, address, "a node sent an invalid shard map");
                 }
             }
             Ok(_) => tracing::warn!(address, "the node belongs to another cluster"),
-            Err(reason) => tracing::debug!(address, %reason, "no map from the node"),
+            Err(reason) => tracing::debug!(address, %reason, "could not get the shard map from the node"),
         }
     }
 }
@@ -112,7 +112,7 @@ async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
         }
         tokio::select! {
             Err(reason) = subscribe(routing, dialer, &mut failures) => {
-                tracing::debug!(%reason, "no subscription to the map");
+                tracing::debug!(%reason, "could not subscribe to the shard map");
                 failures = failures.saturating_add(1);
                 routing.map_wanted.notify_one();
             }
@@ -137,7 +137,7 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
         let told = maps.message().await.map_err(|status| describe(&status))?;
         let map =
             told.filter(|told| convert::cluster(&told.cluster) == Some(routing.cluster())).and_then(|told| told.map);
-        let map = map.ok_or_else(|| "the node has ended it".to_owned());
+        let map = map.ok_or_else(|| "the node closed the stream".to_owned());
         map.and_then(|map| routing.take(map)).map_err(NotConnected::Unreachable)?;
         // The stream would deliver a full map for every change. Closing it after one map skips the maps published
         // during the following delay.
@@ -155,7 +155,7 @@ pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
     NotConnected::Unreachable(match status.code() {
         // The address is probably a node's peer or metrics port, or not a kv node at all.
         tonic::Code::Unimplemented => {
-            "it does not answer as a kv node answers clients; is this its address for clients?".to_owned()
+            "it does not respond like a kv node's client port; is this its address for clients?".to_owned()
         }
         code if error.message().is_empty() => code.description().to_owned(),
         _ => error.message().to_owned(),
@@ -176,7 +176,7 @@ pub(crate) async fn request_map(
         match (convert::cluster(&answer.cluster), answer.map) {
             (Some(cluster), Some(map)) => Ok(MapResponse { cluster, node: NodeId(answer.node), map }),
             _ => Err(NotConnected::Unreachable(
-                "it has no map yet: the cluster is being founded, which needs all its members".to_owned(),
+                "it has no shard map yet: the cluster is bootstrapping, which needs all its members".to_owned(),
             )),
         }
     };

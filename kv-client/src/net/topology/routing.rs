@@ -248,7 +248,7 @@ impl Host for Routing {
 
     fn take_map(&self, map: v1::ShardMap) {
         if let Err(error) = self.take(map) {
-            tracing::warn!(error, "a node sent a map that can't be used");
+            tracing::warn!(error, "a node sent an invalid shard map");
         }
     }
 

@@ -9,7 +9,8 @@ pub fn explain(certificate: &str, error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => format!("{certificate} {}", fault(error)),
         Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {
-            "the other end does not trust the authority of our certificate; give it that authority's certificate"
+            "the other end does not trust the authority that signed our certificate; give it that authority's \
+             certificate"
                 .to_owned()
         }
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
@@ -19,7 +20,7 @@ pub fn explain(certificate: &str, error: &Error) -> String {
             "the other end refuses our certificate; check that it names the host that was dialed".to_owned()
         }
         Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol => {
-            "the port serves another protocol: gRPC and HTTP have ports of their own".to_owned()
+            "the port serves another protocol: gRPC and HTTP use separate ports".to_owned()
         }
         Error::AlertReceived(AlertDescription::ProtocolVersion) | Error::PeerIncompatible(_) => {
             format!("the two ends share no version or cipher; kv needs TLS 1.3 ({error})")
@@ -41,14 +42,16 @@ fn fault(error: &CertificateError) -> String {
             "is not signed by a trusted authority; check that both ends use the same one".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, .. } => {
-            format!("does not name {}; use one of its names, or make one that has this name", expected.to_str())
+            format!("does not name {}; use one of its names, or issue a certificate for this name", expected.to_str())
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "is for another purpose; a client's needs the usage clientAuth, and a node's serverAuth too".to_owned()
+            "is for another purpose; a client certificate needs the usage clientAuth, and a node certificate also \
+             serverAuth"
+                .to_owned()
         }
         // rustls has no variant for this error. `openssl req -x509` generates such certificates.
         CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
-            "is self-made or that of an authority; use one that a trusted authority has signed".to_owned()
+            "is self-signed or a CA certificate; use one that a trusted authority has signed".to_owned()
         }
         error => format!("can't be used: {error}"),
     }

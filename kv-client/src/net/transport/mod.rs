@@ -221,7 +221,7 @@ pub async fn open_tls(
     further_name: Option<&str>,
 ) -> Result<TlsStream<TcpStream>, NotConnected> {
     let name = ServerName::try_from(host_of(&address_of(endpoint)).to_owned())
-        .map_err(|_| NotConnected::Denied("no certificate can name this host".to_owned()))?;
+        .map_err(|_| NotConnected::Denied("this host name is not valid in a certificate".to_owned()))?;
     let socket = open_tcp(endpoint).await?;
     let stream = TlsConnector::from(config).connect(name, socket).await.map_err(|error| match tls_error(&error) {
         Some(rustls::Error::InvalidMessage(_)) => NotConnected::Plain,

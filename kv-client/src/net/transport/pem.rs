@@ -52,7 +52,7 @@ impl Pem {
         }
         match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
             Ok(length) if length as u64 > FILE_BYTES_MAX => {
-                Err(format!("{name} is longer than {FILE_BYTES_MAX} bytes"))
+                Err(format!("{name} is larger than {FILE_BYTES_MAX} bytes"))
             }
             Ok(_) => Ok(Self { name, bytes }),
             Err(error) => Err(format!("{name} can't be read: {error}")),
@@ -105,7 +105,9 @@ impl Pem {
             Ok(certified) => Ok(Arc::new(certified)),
             Err(rustls::Error::InconsistentKeys(_)) => Err(format!("{key:?} is not the key of {self:?}")),
             Err(error @ rustls::Error::InvalidCertificate(_)) => Err(super::explain(&self.name, &error)),
-            Err(_) => Err(format!("{key:?} is no key of ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits")),
+            Err(_) => Err(format!(
+                "{key:?} is not a supported key: ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits"
+            )),
         }
     }
 
@@ -113,14 +115,14 @@ impl Pem {
     /// byte-order marks in the middle and no newline between the parts.
     fn text(&self) -> Result<String, String> {
         let text = text::decode(&self.bytes).map_err(|_| {
-            format!("{self:?} is no text in UTF-8 or UTF-16; convert DER or PKCS #12 to PEM with openssl")
+            format!("{self:?} is not UTF-8 or UTF-16 text; convert DER or PKCS #12 to PEM with openssl")
         })?;
         let text = text.replace('\u{feff}', "").replace("----------", "-----\n-----");
         Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
     }
 
     fn damaged(&self) -> String {
-        format!("{self:?} is cut short or damaged; copy it again")
+        format!("{self:?} is truncated or corrupt; copy it again")
     }
 }
 

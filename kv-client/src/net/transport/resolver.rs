@@ -91,7 +91,7 @@ impl CacheEntry {
         let answer = match (result, self.last.take()) {
             (Ok(addresses), _) => Ok(addresses),
             (Err(error), Some((Ok(known), _))) if !is_no_such_name(&error) => {
-                tracing::debug!(host, %error, "a lookup has failed; the last addresses stay in use");
+                tracing::debug!(host, %error, "a DNS lookup failed; still using the last known addresses");
                 Ok(known)
             }
             (Err(error), _) => Err(format!("the name {host} can't be resolved: {error}")),

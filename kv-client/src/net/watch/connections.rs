@@ -96,7 +96,8 @@ impl Connections {
         let dialer = cluster.dialer.clone();
         let target = address.clone();
         let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };
-        let cut_off = |_| Err(NotConnected::Unreachable("the Tokio runtime of the connection has ended".to_owned()));
+        let cut_off =
+            |_| Err(NotConnected::Unreachable("the Tokio runtime of the connection has shut down".to_owned()));
         let channel = tokio::spawn(channel).map(move |joined| joined.unwrap_or_else(cut_off));
         let connection = Connection { node, address, channel: channel.boxed().shared(), is_broken: false.into() };
         open.push(Arc::new(connection));

@@ -153,7 +153,7 @@ impl Follower {
                 Ok(Err(error)) => error,
                 Err(_) => broken_connection_error(&connection, "no answer in time"),
             };
-            tracing::debug!(node = %connection.node, %error, "a watch has failed at a node");
+            tracing::debug!(node = %connection.node, %error, "a watch failed on a node");
             self.failures.tried.insert(connection.node);
             self.record_failure(error)?;
         }
@@ -177,7 +177,10 @@ impl Follower {
         let last = failures.last.insert(error);
         if self.has_started && failures.since.get_or_insert_with(Instant::now).elapsed() >= ERROR_REPORT_INTERVAL {
             failures.since = Some(Instant::now());
-            return Err(summary_error("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
+            return Err(summary_error(
+                "the watch has failed for 30 seconds; it keeps retrying, and no event is lost",
+                last,
+            ));
         }
         Ok(())
     }
@@ -218,7 +221,7 @@ impl Follower {
         let is_ours = token.check(self.cluster.routing.cluster(), &self.subscription.range).is_ok();
         if news != News::Started || !is_ours {
             self.call = None;
-            return Err(broken_connection_error(&connection, "it does not answer as a node of this cluster does"));
+            return Err(broken_connection_error(&connection, "it does not respond like a node of this cluster"));
         }
         Ok((news, token))
     }
@@ -260,7 +263,8 @@ impl Follower {
 /// transport failure.
 fn status_error(connection: &Connection, status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
-        let message = format!("node {} runs an older version, which has no watches; upgrade it first", connection.node);
+        let message =
+            format!("node {} runs an older version, which does not support watches; upgrade it first", connection.node);
         Error::not_applied(ErrorKind::Unsupported, message)
     } else if convert::is_denial(status) {
         // Force a new connection, which presents the client certificate again.

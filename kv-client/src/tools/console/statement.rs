@@ -92,7 +92,7 @@ impl Statement {
 
         let wanted = form.split(' ').take_while(|word| !word.starts_with('[')).count();
         if let Some(option) = words.iter().filter_map(Word::bare).find(|word| word.starts_with("--")) {
-            return Err(format!("{option} is no option here; write `{form}`, or put the word in quotes"));
+            return Err(format!("{option} is not an option here; write `{form}`, or put the word in quotes"));
         }
         if words.len() < wanted {
             let comment = if line.contains('#') { "; a word that begins with # needs quotes" } else { "" };
@@ -141,11 +141,11 @@ pub fn form(name: &str) -> Result<&'static str, String> {
     let plain = name.to_ascii_lowercase().replace('_', "-");
     let plain = if plain == "delete" { "del" } else { &plain };
     FORMS.into_iter().find(|form| form.split(' ').next() == Some(plain)).ok_or_else(|| match plain {
-        "set" => "`set` is no statement; write put".to_owned(),
+        "set" => "`set` is not a statement; write put".to_owned(),
         "begin" | "commit" | "txn" => {
-            format!("`{name}` is no statement; all lines are one transaction, so leave it out")
+            format!("`{name}` is not a statement; all lines are one transaction, so leave it out")
         }
-        _ => format!("`{name}` is no statement; write require, require-absent, get, put, del or incr"),
+        _ => format!("`{name}` is not a statement; write require, require-absent, get, put, del or incr"),
     })
 }
 
@@ -159,7 +159,7 @@ fn take_ttl(words: &mut Vec<Word>) -> Result<Option<Duration>, String> {
         None => return Err("a time must follow --ttl, as in --ttl 30s".to_owned()),
     };
     if words.iter().any(is_ttl) {
-        return Err("--ttl comes twice; remove one".to_owned());
+        return Err("--ttl is given twice; remove one".to_owned());
     }
     super::ttl(&time).map(Some).map_err(|why| format!("--ttl {time}: {why}"))
 }
@@ -168,7 +168,7 @@ fn revision(word: &[u8]) -> Result<Revision, String> {
     let number = std::str::from_utf8(word).ok().and_then(|text| text.parse().ok());
     number.map(Revision).ok_or_else(|| {
         format!(
-            "`{}` is no revision; require compares the key's revision, a whole number, and not its value",
+            "`{}` is not a revision; require compares the key's revision, a whole number, and not its value",
             shown(word)
         )
     })
@@ -275,26 +275,26 @@ mod tests {
     #[test]
     fn a_near_miss_gets_its_cause() {
         for (line, cause) in [
-            ("putt k v", "`putt` is no statement"),
+            ("putt k v", "`putt` is not a statement"),
             ("set k v", "write put"),
             ("COMMIT", "leave it out"),
             ("put k", "a word is missing"),
             ("put color #fff", "begins with # needs quotes"),
             ("put k two words", "in quotes"),
-            ("put title Issue #12", "the # behind `Issue` may be text"),
-            ("put --ttl 5 sign press #", "the # behind `press`"),
-            ("del issue #12", "the # behind `issue`"),
+            ("put title Issue #12", "the # after `Issue` may be text"),
+            ("put --ttl 5 sign press #", "the # after `press`"),
+            ("del issue #12", "the # after `issue`"),
             ("put k v;", "ends with ;"),
-            ("put k v --tll 5", "--tll is no option"),
+            ("put k v --tll 5", "--tll is not an option"),
             ("put k --ttl 5", "a word is missing"),
             ("put k v --ttl", "a time must follow"),
             ("put k v --ttl 0", "--ttl 0: "),
             ("put k v --ttl 1 --ttl 2", "twice"),
             ("put k v --ttl 1 --keep-ttl", "both"),
-            ("del k --keep-ttl", "--keep-ttl is no option"),
-            ("del k --ttl 5", "--ttl is no option"),
+            ("del k --keep-ttl", "--keep-ttl is not an option"),
+            ("del k --ttl 5", "--ttl is not an option"),
             ("require k paid", "not its value"),
-            ("require k -1", "no revision"),
+            ("require k -1", "not a revision"),
             ("get ''", "key"),
         ] {
             let why = Statement::parse(line).unwrap_err();

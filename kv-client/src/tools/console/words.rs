@@ -42,7 +42,8 @@ impl Word {
         }
         let word = shown(&self.bytes[..self.bytes.len().min(32)]);
         Err(format!(
-            "the # behind `{word}` may be text or a comment; put text with spaces in quotes, or write a space after the #"
+            "the # after `{word}` may be text or a comment; put text with spaces in quotes, or write a space after the \
+             #"
         ))
     }
 }
@@ -130,7 +131,7 @@ fn escape(characters: &mut Chars, bytes: &mut Vec<u8>) -> Result<(), String> {
 
         other => {
             let other = shown(other.map(String::from).unwrap_or_default().as_bytes());
-            return Err(format!("\\{other} is no escape; write a backslash as \\\\, or use single quotes"));
+            return Err(format!("\\{other} is not a valid escape; write a backslash as \\\\, or use single quotes"));
         }
     }
     Ok(())
@@ -167,8 +168,8 @@ mod tests {
             ("\"a", "not closed"),
             ("'a", "not closed"),
             ("\"a\"b", "a space must follow"),
-            (r#""C:\dir""#, "\\d is no escape"),
-            (r#""a\"#, "no escape"),
+            (r#""C:\dir""#, "\\d is not a valid escape"),
+            (r#""a\"#, "not a valid escape"),
             (r#""\x+1""#, "two hexadecimal digits"),
             (r#""\x1ü""#, "two hexadecimal digits"),
             (r#""\033""#, "octal"),

@@ -38,7 +38,7 @@ async fn a_delayed_message_comes_after_later_ones(client: &Client) {
     assert!(soon.time < Some(far));
 
     refused(topic.publish("more").await, ErrorKind::Full, "2 of its messages are delayed");
-    refused(topic.publish("never").delay(Duration::MAX).await, ErrorKind::Invalid, "a delay is between");
+    refused(topic.publish("never").delay(Duration::MAX).await, ErrorKind::Invalid, "a delay must be between");
     refused(topic.publish(vec![0; (1 << 20) - 32]).delay(HOUR).await, ErrorKind::Invalid, "less 64 bytes");
     let status = topic.describe().await.unwrap();
     assert_eq!((status.messages(), status.delayed()), (1, 2));
@@ -160,7 +160,7 @@ async fn no_error_advises_to_delete_a_topic_that_is_in_order(client: &Client) {
     mails.publish("job").await.unwrap();
     let id = delivery(&mut consumer(&mails, "g").await).await.id();
     let error = orders.group("g").settle([id], Verdict::Done).await.unwrap_err().to_string();
-    assert!(error.contains("is of another topic"), "{error}");
+    assert!(error.contains("belongs to another topic"), "{error}");
     assert!(!error.contains("delete it"), "{error}");
 }
 

@@ -272,7 +272,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
         assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
     }
     client.put("topics/odd/{odd/0}head", "mine").await.unwrap();
-    refused(topic.publish("m").await, ErrorKind::Invalid, "is damaged");
+    refused(topic.publish("m").await, ErrorKind::Invalid, "is corrupt");
     topic.delete().await.unwrap();
 
     topic.create(TopicOptions::default().partitions(2)).await.unwrap();

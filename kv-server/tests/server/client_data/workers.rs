@@ -67,10 +67,7 @@ async fn an_error_a_panic_and_a_hanging_job_fail_with_their_reasons() {
 
     let dead: Vec<_> = topic.group("g").dead().await.unwrap().try_collect().await.unwrap();
     let reasons: Vec<_> = dead.into_iter().map(|message| message.reason.unwrap()).collect();
-    assert_eq!(
-        reasons,
-        ["no luck", "hopeless", "the handler has panicked: out of 2", "the job was cancelled after 60s"]
-    );
+    assert_eq!(reasons, ["no luck", "hopeless", "the handler panicked: out of 2", "the job was cancelled after 60s"]);
 }
 
 #[tokio::test(start_paused = true)]

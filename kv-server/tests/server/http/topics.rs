@@ -132,7 +132,7 @@ async fn mistakes_and_foreign_pages_change_nothing() {
         ("POST", "t/claim?", "", 400, "?group="),
         ("POST", "t/claim?group=g&count=129", "", 400, "128"),
         ("POST", "t/ack?group=g", "", 400, "1 to 128"),
-        ("POST", "t/ack?group=g", "null", 400, "no id"),
+        ("POST", "t/ack?group=g", "null", 400, "not a delivery id"),
         ("POST", "t/ack?group=g&extend=1&retry_after=1", "", 400, "both"),
     ] {
         caller.send(&format!("{method} /v1/topics/{rest}&timeout=60"), body).await.refused(status, says);
@@ -218,7 +218,7 @@ async fn ids_delays_and_failures_work_over_http() {
     let client = client_of(&cluster).await;
     caller.ask("PUT /v1/topics/t?backoff=1m..1s&timeout=60").await.refused(400, "must not be longer");
     caller.ask("PUT /v1/topics/t?queue&backoff=1ms..2ms&dedup_window=1h&timeout=60").await.expect(201);
-    caller.ask("POST /v1/topics/t?delay=6000w&timeout=60").await.refused(400, "a delay is between");
+    caller.ask("POST /v1/topics/t?delay=6000w&timeout=60").await.refused(400, "a delay must be between");
     caller.ask("POST /v1/topics/t?id=&timeout=60").await.refused(400, "1 to 128 bytes");
 
     assert_eq!(post(&caller, "?id=a", "job").await, json!({ "partition": 0, "offset": 0 }));

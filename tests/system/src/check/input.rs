@@ -172,7 +172,7 @@ mod tests {
             read_bytes(&lines.concat())
         };
         assert!(log(b"\xfc", b"1").is_ok(), "what a logger writes between operations is not read");
-        assert_eq!(log(b"", b"\xfc").unwrap_err(), "line 2: the byte 0xfc is no UTF-8; save the file as UTF-8");
+        assert_eq!(log(b"", b"\xfc").unwrap_err(), "line 2: the byte 0xfc is not valid UTF-8; save the file as UTF-8");
     }
 
     #[test]

@@ -86,7 +86,7 @@ impl<T: Send + 'static> MapReduce<T> {
             let Some(ended) = tasks.join_next().await else { return Ok(result) };
             let part = ended.map_err(|error| match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                Err(_) => Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"),
+                Err(_) => Error::not_applied(ErrorKind::Unavailable, "the runtime is shutting down"),
             })??;
             result = result.into_iter().chain(part).reduce(&self.reduce);
         }

@@ -151,6 +151,6 @@ async fn keep_alive(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
             }
         }
     }
-    tracing::warn!(lock = shown(&claim.name), "a lock is lost, and another may hold it now");
+    tracing::warn!(lock = shown(&claim.name), "a lock is lost, and another client may hold it now");
     claim.end();
 }

@@ -238,7 +238,7 @@ impl Lock {
     }
 
     fn already_held_error(&self, conflict: &Error) -> Error {
-        let message = format!("the lock {} is held by another; try again, or wait longer", shown(&self.name));
+        let message = format!("the lock {} is held by another client; try again, or wait longer", shown(&self.name));
         Error::not_applied(ErrorKind::Conflict, message).with_current(conflict.current()).with_key(&self.name)
     }
 
@@ -260,7 +260,7 @@ impl Lock {
                 Err(error)
             }
             Err(error) => {
-                tracing::warn!(lock = shown(&self.name), %error, "a contender will try again");
+                tracing::warn!(lock = shown(&self.name), %error, "could not acquire a lock, and will try again");
                 sleep(Duration::from_millis(fastrand::u64(BACKOFF_MILLIS_MAX / 4..=BACKOFF_MILLIS_MAX))).await;
                 Ok(())
             }

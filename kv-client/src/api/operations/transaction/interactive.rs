@@ -193,7 +193,7 @@ impl Txn {
         let entry = get.deadline(time_left(self.deadline)).await?;
         let mut state = lock(&self.state);
         if state.reads.len() >= TRANSACTION_KEYS_MAX && !state.reads.contains_key(&key) {
-            let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; divide it");
+            let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; split it");
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
         // If the same key is read concurrently, the first response wins.

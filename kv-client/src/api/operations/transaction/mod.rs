@@ -159,7 +159,10 @@ impl Transaction {
     /// `current`.
     fn unmet_requirement_error(&self, requirement: usize, current: Revision) -> Error {
         let Some((key, required)) = self.steps.requirements.get(requirement) else {
-            return Error::not_applied(ErrorKind::Internal, "the node names a requirement that the transaction lacks");
+            return Error::not_applied(
+                ErrorKind::Internal,
+                "the node reported a requirement that is not in the transaction",
+            );
         };
         let state = |revision: Revision| match revision {
             Revision(0) => "absent".to_owned(),

@@ -73,19 +73,30 @@ impl Error {
         let (kind, message) = match refusal {
             Refusal::NoNumber => return CoreError::from(IncrementError::NoNumber).into(),
             Refusal::Overflow => return CoreError::from(IncrementError::Overflow).into(),
-            Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned()),
+            Refusal::NoTopic => {
+                (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned())
+            }
             Refusal::Damaged => (
                 ErrorKind::Invalid,
-                format!("is damaged: somebody has written other data below topics/{topic}/; delete the topic, or restore it"),
+                format!("is corrupt: other data was written under topics/{topic}/; delete the topic, or restore it"),
             ),
             Refusal::Full => (ErrorKind::Full, "is full; wait for its consumers, or raise its limits".to_owned()),
-            Refusal::NeverFits => (ErrorKind::Invalid, "has lower limits than this publish alone needs; send less, or raise them".to_owned()),
-            Refusal::Again => (ErrorKind::Timeout, "was still deleting old messages at the deadline; try again".to_owned()),
+            Refusal::NeverFits => (
+                ErrorKind::Invalid,
+                "has lower limits than this publish alone needs; send less, or raise them".to_owned(),
+            ),
+            Refusal::Again => {
+                (ErrorKind::Timeout, "was still deleting old messages at the deadline; try again".to_owned())
+            }
             Refusal::Late => (
                 ErrorKind::Conflict,
-                "has settled this delivery already, or has taken it back after its visibility time; extend that time for long work".to_owned(),
+                "has already settled this delivery, or has taken it back after its visibility timeout; extend the \
+                 timeout for long jobs"
+                    .to_owned(),
             ),
-            Refusal::TooManyGroups => (ErrorKind::Invalid, format!("has {GROUPS_MAX} groups already; remove one first")),
+            Refusal::TooManyGroups => {
+                (ErrorKind::Invalid, format!("has {GROUPS_MAX} groups already; remove one first"))
+            }
             Refusal::NoGroup => (ErrorKind::NotFound, "has no such group".to_owned()),
         };
         Self::not_applied(kind, format!("the topic {topic} {message}"))

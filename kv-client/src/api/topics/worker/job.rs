@@ -169,7 +169,7 @@ async fn handle(delivery: &Delivery, context: &Arc<JobContext>) -> Result<Handle
 fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinError>) -> Option<Nack> {
     let text_of = |panic: Box<dyn Any + Send>| {
         let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-        format!("the handler has panicked: {}", text.unwrap_or("no message"))
+        format!("the handler panicked: {}", text.unwrap_or("no message"))
     };
     match ended {
         Ok(result) => result.err().map(|error| error.downcast().map_or_else(Nack::new, |nack| *nack)),

@@ -198,7 +198,7 @@ impl Work {
 
     async fn run(self) -> Result<Worked> {
         if !(1..=CONCURRENCY_MAX).contains(&self.concurrency) {
-            return Err(invalid(format!("a worker runs 1 to {CONCURRENCY_MAX} jobs at once")));
+            return Err(invalid(format!("a worker can run 1 to {CONCURRENCY_MAX} jobs at once")));
         }
 
         // A permanent error cancels all jobs, just like a cancellation by the application.
@@ -384,8 +384,8 @@ impl fmt::Display for Trouble<'_> {
         let (delivery, what) = match *self {
             Self::Outage(error) => return error.fmt(f),
             Self::Failed(delivery, reason) => (delivery, reason),
-            Self::Lost(delivery) => (delivery, "its visibility time has passed, and the group has taken it back"),
-            Self::Unsettled(delivery) => (delivery, "it may come again after its visibility time"),
+            Self::Lost(delivery) => (delivery, "its visibility timeout expired, and the group has taken it back"),
+            Self::Unsettled(delivery) => (delivery, "it may be redelivered after its visibility timeout"),
         };
         let what = crate::text::shown_lines(what);
         write!(f, "partition {}, offset {}, attempt {}: {what}", delivery.partition, delivery.offset, delivery.attempts)

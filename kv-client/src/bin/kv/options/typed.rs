@@ -78,7 +78,7 @@ fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
     if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err("this is no number".to_owned());
     }
-    digits.parse().map_err(|_| "this number is too great".to_owned())
+    digits.parse().map_err(|_| "this number is too large".to_owned())
 }
 
 /// Parses a duration to wait. Rejects the unit `M`, which means months but is probably a typo for minutes.
@@ -128,7 +128,7 @@ mod tests {
             ("-2x", "no number"),
             ("node", "the number is missing"),
             ("", "the number is missing"),
-            ("99999999999999999999999", "too great"),
+            ("99999999999999999999999", "too large"),
         ] {
             let why = node(text).unwrap_err();
             assert!(why.contains(cause), "{text}: {why}");

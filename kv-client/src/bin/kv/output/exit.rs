@@ -114,7 +114,8 @@ impl From<Error> for Exit {
 fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => Some(
-            "Run the command again: if it was accepted, that changes nothing. `kv node list` shows what is under way.",
+            "Run the command again: if it was accepted, that changes nothing. `kv node list` shows what is in \
+             progress.",
         ),
         ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::Conflict => None,
         _ => Some(advice(error)),
@@ -140,8 +141,8 @@ fn advice(error: &Error) -> &'static str {
             "A node or this user is at its limit. Try again later, or send fewer operations at once."
         }
         ErrorKind::DiskFull => {
-            "Delete keys, or enlarge the node's disk. It keeps any space that is still free for the merges that free \
-             deleted keys, and takes deletes until half of its reserve is gone."
+            "Delete keys, or enlarge the node's disk. The node reserves any remaining space for the compactions that \
+             reclaim deleted keys, and accepts deletes until half of its reserve is gone."
         }
         ErrorKind::Timeout => {
             "Try again, or allow more time with --timeout. `kv status` shows whether a shard has no leader."
@@ -158,12 +159,12 @@ fn advice(error: &Error) -> &'static str {
         }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
         ErrorKind::WrongCluster => {
-            "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS). If the cluster was founded anew, change \
-             `?cluster=` there, or run `kv context add` again."
+            "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS). If the cluster was bootstrapped again, \
+             change `?cluster=` there, or run `kv context add` again."
         }
         ErrorKind::Corrupt => {
-            "A replica is out of service, and no other served in time. `kv status` shows which, and why; ask again once a \
-             majority of the shard's replicas serves."
+            "A replica is out of service, and no other replica answered in time. `kv status` shows which, and why; \
+             retry once a majority of the shard's replicas is serving."
         }
         ErrorKind::NotFound => "`kv topic list` shows the topics, and `kv topic show` the groups of one.",
         ErrorKind::Full => "`kv topic show` has its limits and groups, and `kv topic change` sets the limits.",

@@ -106,7 +106,7 @@ fn the_hints_for_repeating_an_undo_spare_later_writes() {
     let conflict = cluster.kv(&format!("{undo} --from {from} --yes"));
     cluster.back_up_after(&["put c later"]);
 
-    cluster.kv(&format!("{undo} {}", unconfirmed.options("agree to the above"))).fails(4, "changed again");
+    cluster.kv(&format!("{undo} {}", unconfirmed.options("confirm the above"))).fails(4, "changed again");
     cluster.ok(&format!("{undo} --yes {}", conflict.options("nothing was written")));
     assert_eq!(cluster.values(["a", "b", "c"]), ["good", "corrected", "later"]);
 
@@ -199,13 +199,13 @@ fn the_hints_for_repeating_a_restore_keep_its_backup() {
         cluster.ok(line);
     }
     let not_empty = cluster.kv(&format!("restore {url}"));
-    not_empty.fails(2, "--only-missing adds the keys that the cluster lacks");
+    not_empty.fails(2, "--only-missing adds the keys that are missing from the cluster");
     let added = cluster.kv(&format!("restore {url} --only-missing"));
     assert_eq!(cluster.values(["a", "b"]), ["wrong", "good"]);
     let unconfirmed = cluster.kv(&format!("restore {url} --prefix a"));
     cluster.back_up(&url);
 
-    cluster.ok(&format!("restore {url} --prefix a {}", unconfirmed.options("agree to the above")));
+    cluster.ok(&format!("restore {url} --prefix a {}", unconfirmed.options("confirm the above")));
     assert_eq!(cluster.ok("get a"), "good");
 
     added.fails(0, "restore the prefix tickets/");
@@ -250,7 +250,7 @@ fn an_interrupted_restore_is_finished_from_the_same_backup() {
     s3.heal();
     cluster.back_up(URL);
 
-    let (_, hint) = err.split_once("The same command writes all again").expect(&err);
+    let (_, hint) = err.split_once("The same command writes them all again").expect(&err);
     cluster.ok(format!("{restore} {URL} {}", options_in(hint)).trim());
     assert_eq!(cluster.content(), content);
 }
@@ -268,7 +268,7 @@ fn the_hints_on_damage_lead_to_intact_data() {
 
     let new = Cluster::start();
     let refused = new.kv(&format!("restore {url}"));
-    refused.fails(1, "--skip-damaged restores its whole shards");
+    refused.fails(1, "--skip-damaged restores its intact shards");
     new.ok(&format!("restore {url} --skip-damaged"));
     assert!(new.content().iter().all(|entry| content.contains(entry)));
 
@@ -282,7 +282,7 @@ fn the_hints_on_damage_lead_to_intact_data() {
     let manifest = files(&url, "backups").into_iter().find(|file| file.to_str().unwrap().contains(&damaged));
     flip_a_bit(&manifest.unwrap());
     let remove = cluster.kv(&format!("backup list {url}")).command("remove").replace("URL", &url);
-    cluster.ok(&format!("{remove} {}", cluster.kv(&remove).options("if that restore has ended")));
+    cluster.ok(&format!("{remove} {}", cluster.kv(&remove).options("if that restore has finished")));
     assert_eq!(cluster.ids(&url), [intact, repaired]);
     assert_eq!(cluster.ok(&format!("backup verify {url}")).matches(": 100 keys\n").count(), 2);
 }
@@ -328,7 +328,7 @@ fn the_hints_on_encryption_lead_to_a_readable_backup() {
     let (encrypt, plain) = options.split_once(' ').unwrap();
     cluster.back_up(&format!("{url} {encrypt} {recipient}"));
     let get = format!("backup get {url} a");
-    let option = cluster.kv(&get).options("name the file");
+    let option = cluster.kv(&get).options("pass the file");
     assert_eq!(cluster.ok(&format!("{get} {option} {identity}")), "good");
 
     cluster.back_up(&format!("{url} {plain}"));

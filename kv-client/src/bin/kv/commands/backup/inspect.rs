@@ -55,7 +55,7 @@ pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Res
 
     let mut list = List::new(wanted.keys_only, output);
     let mut batches = verified.scan(keys);
-    while let Some(batch) = batches.try_next().await.map_err(stopped("The list ends early."))? {
+    while let Some(batch) = batches.try_next().await.map_err(stopped("The list is truncated."))? {
         list.write(&batch).await?;
     }
     match verified.left_out() {

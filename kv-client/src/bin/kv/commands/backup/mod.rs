@@ -63,7 +63,7 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
         StoreCommand::Get(wanted) => inspect::get(session, wanted, output).await,
         StoreCommand::Protect(wanted) => prune::protect(&session, wanted, output).await,
         StoreCommand::Prune(_) | StoreCommand::Remove(_) if command.take.has_rules() => {
-            Err(Exit::Usage("nothing was removed: write the rules behind `prune`".to_owned()))
+            Err(Exit::Usage("nothing was removed: write the rules after `prune`".to_owned()))
         }
         StoreCommand::Prune(wanted) => prune::prune(&session, wanted, output).await,
         StoreCommand::Remove(wanted) => prune::remove(&session, wanted, output).await,

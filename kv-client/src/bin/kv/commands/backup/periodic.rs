@@ -88,7 +88,7 @@ impl PeriodicBackup<'_> {
                     return Err(stopped(NOT_MADE)(error));
                 }
                 Err(RunError::Setup(error) | RunError::Other(error)) => {
-                    stopped("No backup was made. Earlier ones are whole, and this command tries again.")(error)
+                    stopped("No backup was made. Earlier ones are intact, and this command tries again.")(error)
                         .report();
                 }
             }

@@ -15,7 +15,7 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-const LEFT_WHOLE: &str = "The backups that are left are whole.";
+const LEFT_WHOLE: &str = "The remaining backups are intact.";
 
 /// Retention options, which determine the backups to keep for each cluster.
 #[derive(Debug, clap::Args)]

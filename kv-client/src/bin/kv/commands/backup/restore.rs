@@ -106,10 +106,10 @@ pub(crate) async fn run(common: &Common, args: Restore, output: &Output) -> Resu
     // cluster.
     let id = &prepared.backup.id;
     let state = match prepared.plan {
-        Some(_) => format!("Some keys may be written. The same command writes all again, with --at {id}."),
+        Some(_) => format!("Some keys may have been written. The same command writes them all again, with --at {id}."),
         None => format!(
-            "A restore that has begun keeps clients out. The same command goes on with it, with --at {id}, and \
-             `kv restore --cancel` gives it up."
+            "A restore that has begun keeps clients out. The same command goes on with it, with --at {id}, and `kv \
+             restore --cancel` cancels it."
         ),
     };
     let writing = prepared.write(&client, args.with_users);
@@ -145,7 +145,7 @@ async fn prepare(session: &Session, store: &Store, client: &Client, args: &Resto
     let verified = session.with_progress(verifying).await?;
     let is_foreign = cluster != backup.cluster;
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
-    let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has whole shards" };
+    let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has intact shards" };
     eprintln!("{} {state}: {} of {origin}", name(&backup), counted(verified.keys()));
     if !matches!(args.at, Some(At::Id(_))) {
         eprintln!("to repeat this restore or add to it, use --at {}", backup.id);
@@ -227,14 +227,14 @@ impl PreparedRestore {
 async fn cancel(common: &Common, output: &Output) -> Result<(), Exit> {
     let message = match cancel_restore(&common.connect().await?).await.map_err(stopped("Run the command again."))? {
         true => "the restore is cancelled; the cluster serves the part of the backup that was written",
-        false => "no restore is under way",
+        false => "no restore is in progress",
     };
     progress::report(message, true, output)
 }
 
 fn unchanged(error: Error) -> Exit {
-    let after_damage = "Nothing was written. `kv backup verify` shows which backups are whole; choose one with --at. \
-        If this one's manifest is intact, --skip-damaged restores its whole shards.";
+    let after_damage = "Nothing was written. `kv backup verify` shows which backups are intact; choose one with --at. \
+        If this one's manifest is intact, --skip-damaged restores its intact shards.";
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
@@ -271,14 +271,14 @@ async fn print_new_users(client: &Client, verified: &Verified) -> Result<Vec<Str
     eprintln!("users that come back with their old tokens, even if they were revoked since: {}", users.len());
     users.iter().for_each(|(name, rights)| eprintln!("  {}: {rights}", shown(name.as_bytes())));
     if !present.is_enabled {
-        eprintln!("authentication is off in this cluster, and stays so until `kv auth enable`");
+        eprintln!("authentication is off in this cluster, and stays off until `kv auth enable`");
     }
     Ok(users.into_iter().map(|(name, _)| name).collect())
 }
 
 fn confirm(backup: &Backup) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
-        return Err(Exit::Usage(format!("nothing was written; agree to the above with --yes, and --at {}", backup.id)));
+        return Err(Exit::Usage(format!("nothing was written; confirm the above with --yes, and --at {}", backup.id)));
     }
     if input::prompt_yes_no("Restore?") { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
 }

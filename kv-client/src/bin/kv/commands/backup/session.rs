@@ -132,7 +132,7 @@ fn read_identities(path: &Path) -> Result<String, Exit> {
     file.take(IDENTITY_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
 
     if bytes.len() as u64 > IDENTITY_BYTES_MAX {
-        return Err(refused(&"it has over 1 MiB, so it is no identity file"));
+        return Err(refused(&"it is larger than 1 MiB, so it is not an identity file"));
     }
     // The identity file is itself encrypted, so only its first line is text. Keep that line, which is enough for the
     // store to recognize the format.

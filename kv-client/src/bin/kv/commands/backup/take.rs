@@ -21,7 +21,7 @@ use crate::{
 /// don't immediately retake the backup.
 const NOT_PRUNED: u8 = 9;
 pub(super) const NOT_MADE: &str =
-    "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
+    "No backup was made. Earlier ones are intact, and the next one reuses the files that were copied.";
 
 const SUBCOMMANDS: [&str; 7] = ["list", "verify", "scan", "get", "protect", "prune", "remove"];
 /// Subcommand names from other tools that users might try with `kv backup`. They are rejected instead of being treated
@@ -98,8 +98,7 @@ pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(),
     let state = if options.is_protected && !taken.backup.is_protected {
         format!("The backup is whole, but not protected. Run `kv backup protect URL {}`.", taken.backup.id)
     } else {
-        "The backup is whole, but older ones or their files are not removed. The next backup tries that again."
-            .to_owned()
+        "The backup is whole, but older ones or their files were not removed. The next backup retries that.".to_owned()
     };
     taken.removed.clone().map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
@@ -118,7 +117,7 @@ fn is_meant_as_subcommand(word: &str) -> bool {
 
 pub(super) fn print_result(taken: &Taken, output: &Output) -> Result<(), Exit> {
     if !taken.is_noted {
-        log("kv: the cluster has not noted the backup's time, so `kv status` does not show it");
+        log("kv: the cluster did not record the backup's time, so `kv status` does not show it");
     }
     let removed = taken.removed.clone().unwrap_or(0);
     if output.format == Format::Json {

@@ -90,7 +90,7 @@ pub(crate) async fn run(common: &Common, args: UndoCommand, output: &Output) -> 
         if !args.yes {
             confirm(preview.undone, &window)?;
         }
-        let state = format!("Some keys may be undone. To finish, run the command again with {}.", ends(&window));
+        let state = format!("Some keys may have been undone. To finish, run the command again with {}.", ends(&window));
         report = session.with_progress_and_cleanup(undo.apply(&client)).await.map_err(stopped(&state))?;
     }
 
@@ -129,7 +129,7 @@ async fn prepare(
 
 fn unchanged(error: Error) -> Exit {
     let after_damage =
-        "Nothing was written. `kv backup verify` shows which backups are whole; choose two by their ids.";
+        "Nothing was written. `kv backup verify` shows which backups are intact; choose two by their ids.";
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
 }
 
@@ -193,7 +193,7 @@ fn print_preview(window: &Window, preview: &UndoReport, url: &str) {
     for (keys, which) in [
         (preview.expiring, format!("with a time to live, such as locks; {key} brings one back")),
         (preview.parts, format!("of topics or blobs; {topic} or {blob} brings one back whole")),
-        (preview.tickets, format!("of tickets, which may be revoked; {tickets} brings those back")),
+        (preview.tickets, format!("of tickets, which may have been revoked; {tickets} brings those back")),
     ] {
         if keys > 0 {
             eprintln!("left out: {} {which}", counted(keys));
@@ -307,7 +307,7 @@ fn print_json(window: &Window, report: &UndoReport, is_applied: bool, output: &O
 
 fn confirm(keys: u64, window: &Window) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
-        return Err(Exit::Usage(format!("nothing was written; agree to the above with --yes, and {}", ends(window))));
+        return Err(Exit::Usage(format!("nothing was written; confirm the above with --yes, and {}", ends(window))));
     }
     let question = format!("Undo {}?", counted(keys));
     if input::prompt_yes_no(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }

@@ -12,7 +12,7 @@ use crate::{
     output::{Format, Output, exit::Exit},
 };
 
-const AFTER_DAMAGE: &str = "Take a new backup now: it sends the damaged files again.";
+const AFTER_DAMAGE: &str = "Take a new backup now: it uploads the corrupt files again.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {

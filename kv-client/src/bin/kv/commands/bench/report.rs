@@ -101,7 +101,7 @@ fn as_text(measured: &Measurement) -> String {
     let seconds = window.elapsed.as_secs_f64();
     text += &format!("\n\ntotal {total} in {seconds:.2} s, {:.0} per second\n", window.per_second());
     if window.waiting > 0 {
-        text += &format!("{} operations were due and had to wait for others to end\n", window.waiting);
+        text += &format!("{} operations were due and had to wait for others to finish\n", window.waiting);
     }
     if !record.gets.latency.is_empty() {
         let found = 100.0 * record.gets.found as f64 / record.gets.latency.len() as f64;

@@ -76,7 +76,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
 
             let next = match name.trim() {
                 name if is_replication(name) => "; `kv status --settled --wait 1h` follows the moves",
-                "leaders" | "leader-zone" => "; `kv status --settled --wait 5m` follows the hand-overs",
+                "leaders" | "leader-zone" => "; `kv status --settled --wait 5m` follows the leadership transfers",
                 _ => "",
             };
             format!("{} is {}{next}", name.trim(), value.trim())
@@ -98,7 +98,9 @@ fn oversized(layout: &Layout) -> Option<String> {
 
 fn list(layout: &Layout, output: &Output) -> Result<(), Exit> {
     if layout.settings.is_empty() {
-        return Err(Exit::Failure("no node tells its settings; they need version 0.1.2. See `kv status`".to_owned()));
+        return Err(Exit::Failure(
+            "no node reports its settings; that needs version 0.1.2. See `kv status`".to_owned(),
+        ));
     }
     if output.format != Format::Json {
         return output.line(table(["SETTING", "VALUE", "FROM"], layout.settings.iter().map(row).collect()));

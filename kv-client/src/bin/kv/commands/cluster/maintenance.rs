@@ -108,7 +108,8 @@ pub(super) async fn can_stop(
         if let Some(count @ 1..) = snapshots {
             let noun = if count == 1 { "snapshot" } else { "snapshots" };
             eprintln!(
-                "kv: stopping node {node} ends {count} open {noun}; an export or scan that reads one fails, and must start again"
+                "kv: stopping node {node} ends {count} open {noun}; an export or scan that reads one fails, and must \
+                 start again"
             );
         }
 
@@ -122,7 +123,7 @@ pub(super) async fn can_stop(
         }
         if stopping.iter().any(|member| detail.layout.node(*member).is_some_and(|member| member.lacks_files)) {
             return Err(Exit::Failure(format!(
-                "node {node} lacks data files, and could not start again; see `kv doctor`"
+                "node {node} is missing data files, and would not be able to restart; see `kv doctor`"
             )));
         }
         return shards_have(&detail.layout, |shard| needing.contains(&shard.shard)).map_or(Ok(()), |shards| {

@@ -215,7 +215,7 @@ async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> 
     let is_accepted = accept || !layout.awaits_acceptance;
     output.line(match output.format {
         Format::Json => json!({ "plan": plan, "accepted": is_accepted }).to_string(),
-        _ if is_accepted => format!("{}\n\nthe cluster does this by itself", plan.join("\n")),
+        _ if is_accepted => format!("{}\n\nthe cluster does this automatically", plan.join("\n")),
         _ => format!("{}\n\nnone of this happens before `kv node list --plan --accept`", plan.join("\n")),
     })
 }
@@ -264,7 +264,7 @@ fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
     }
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
     let silent = nodes_that(forecast.silent.iter().copied(), "is", "are");
-    let although = silent.map_or_else(|| " all the same".to_owned(), |silent| format!(" although {silent} silent"));
+    let although = silent.map_or_else(|| " anyway".to_owned(), |silent| format!(" although {silent} silent"));
     match input::prompt_yes_no(&format!("Remove {them}{although}?")) {
         true => Ok(()),
         false => Err(Exit::Failure("nothing was changed".to_owned())),
@@ -299,8 +299,8 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
     for node in layout.nodes.iter().filter(|node| node.node == node.host || differs_from_host(layout, node)) {
         if let Err(reason) = &node.report {
             let heard = match node.is_heard {
-                Some(true) => "; other nodes hear it",
-                Some(false) => "; other nodes do not hear it either",
+                Some(true) => "; other nodes can reach it",
+                Some(false) => "; other nodes can't reach it either",
                 None => "",
             };
             text += &format!("\n\nnode {} does not answer: {reason}{heard}", node.node);

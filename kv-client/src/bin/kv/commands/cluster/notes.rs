@@ -19,7 +19,7 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     let links = layout
         .broken_links
         .iter()
-        .map(|link| format!("{link}\n    Check the address for peers of node {}, and firewalls.", link.to));
+        .map(|link| format!("{link}\n    Check the peer address of node {}, and firewalls.", link.to));
     if let Some(lost) = lost_quorums(layout) {
         return std::iter::once(lost).chain(links).collect();
     }
@@ -80,16 +80,16 @@ pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, is_lost)?;
     let silent = nodes_that(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
     Some(format!(
-        "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are lost for good, stop the \
-         others and run `kv-server recover` on their data directories. If transactions must stay whole, restore a backup \
-         into a new cluster instead."
+        "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are permanently lost, stop \
+         the others and run `kv-server recover` on their data directories. If transactions must stay atomic, restore a \
+         backup into a new cluster instead."
     ))
 }
 
 fn upgrade(layout: &Layout) -> Option<String> {
     if layout.is_level_held {
         return Some(format!(
-            "the level is held at {}, so that nodes can go back; `kv upgrade finish` ends that",
+            "the level is held at {}, so that nodes can be rolled back; `kv upgrade finish` releases the hold",
             layout.level
         ));
     }
@@ -122,7 +122,7 @@ fn single_copies(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.replicas.len() == 1)?;
     let advice = match layout.replication {
         Some(1) if layout.setting("replication").is_some() => "; `kv config set replication 3` adds replicas",
-        Some(1) => "; the cluster was founded with `--replication 1`",
+        Some(1) => "; the cluster was bootstrapped with `--replication 1`",
         _ => &if_too_few_hosts(layout),
     };
     Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
@@ -166,24 +166,24 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
     Some(match node.standing {
         Standing::Dead if node.is_silent() => {
             format!(
-                "node {id} was silent for so long that it counts as dead; `kv node remove {id}` removes it for good"
+                "node {id} was silent for so long that it counts as dead; `kv node remove {id}` removes it permanently"
             )
         }
         Standing::Dead => {
-            format!("node {id} is back, and gets replicas once it has answered for as long as it was away")
+            format!("node {id} is back, and gets replicas once it has been up for as long as it was down")
         }
 
         Standing::Leaving if node.replicas == 0 => {
             format!("node {id} holds no replica any more, and leaves the cluster")
         }
-        Standing::Leaving => format!("node {id} is being removed; `kv node remove {id} --cancel` takes that back"),
+        Standing::Leaving => format!("node {id} is being removed; `kv node remove {id} --cancel` cancels the removal"),
         Standing::Draining if node.replicas == 0 => {
             format!("node {id} is drained; `kv node drain {id} --cancel` gives it its share back")
         }
 
         Standing::Active | Standing::Filling if node.is_address_taken() => format!(
-            "another node has the address of node {id}. An empty one with `--peers` replaces node {id} by itself, unless \
-             repairs are paused"
+            "another node has the address of node {id}. An empty node with `--peers` replaces node {id} automatically, \
+             unless repairs are paused"
         ),
         Standing::Active | Standing::Filling if node.is_silent() => {
             let has_capacity = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
@@ -192,11 +192,11 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
             } else {
                 format!("add a node with {}, and ", layout.command_to_add_node())
             };
-            format!("node {id} is silent. If it is lost for good, {first}run `kv node remove {id}`")
+            format!("node {id} is silent. If it is permanently lost, {first}run `kv node remove {id}`")
         }
         Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),
         Standing::Filling if takers == 2 && !is_planned => {
-            format!("node {id} waits for a third node: two replicas bear no more failures than one")
+            format!("node {id} waits for a third node: two replicas tolerate no more failures than one")
         }
         Standing::Filling if takers > 1 => format!("node {id} is getting its share of the replicas and leaderships"),
         _ => return None,

@@ -113,7 +113,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             let is_last = |half: &ShardId| layout.shards.last().is_some_and(|last| last.shard == *half);
             if let Some(half) = layout.split_off(shard).filter(|half| is_over && !again && (once || is_last(half))) {
                 let message = format!(
-                    "{name} is split already, and shard {half} has its upper half; --again splits it once more"
+                    "{name} is already split, and shard {half} has its upper half; --again splits it once more"
                 );
                 return report(&message, true, output);
             }
@@ -124,7 +124,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
         }
         ShardCommand::Transfer { shard, to, wait } => {
             let name = sentence_name(shard);
-            let begun = format!("node {to} is to lead {name}");
+            let begun = format!("node {to} will lead {name}");
             let done = format!("node {to} leads {name}");
             submit(
                 admin.transfer_leadership(shard, to),

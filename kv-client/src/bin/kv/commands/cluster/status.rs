@@ -79,7 +79,7 @@ async fn poll(common: &Common, args: &Status, mut display: Option<&mut Display>)
     let client = loop {
         match tokio::time::timeout(POLL_INTERVAL, &mut connecting).await {
             Ok(client) => break client?,
-            Err(_) => tell(0, format!("no node at {} serves yet", common.endpoints)),
+            Err(_) => tell(0, format!("no node at {} is serving yet", common.endpoints)),
         }
     };
 
@@ -119,7 +119,7 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let parts = [
         nodes_that(nodes(None), "does not answer", "do not answer"),
         nodes_that(nodes(None).filter(has_to_go), "still has", "still have")
-            .map(|nodes| format!("{nodes} replicas of shards that would stop with a further node")),
+            .map(|nodes| format!("{nodes} replicas of shards that would stop if another node stopped")),
         nodes_that(nodes(Some(false)), "is not ready", "are not ready"),
         nodes_that(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
         shards_have(layout, |shard| shard.leader.is_none()).map(|shards| format!("{shards} no leader")),
@@ -180,7 +180,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
         let preferred = shard.replicas.first().map(|replica| replica.node);
         shard.leader != preferred && preferred.and_then(|node| layout.node(node)).is_some_and(can_lead)
     };
-    shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader than the preferred one"))
+    shards_have(layout, awaits_leader).map(|shards| format!("{shards} a leader other than the preferred one"))
 }
 
 /// Estimates the remaining work for the progress bar: pending elections, plus replicas that still have to be loaded or

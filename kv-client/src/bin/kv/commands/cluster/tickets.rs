@@ -101,7 +101,8 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     rights.check().map_err(Exit::Usage)?;
     let value = json!(rights).to_string();
     if value.len() > RIGHTS_BYTES_MAX {
-        let advice = format!("a ticket's rights take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
+        let advice =
+            format!("a ticket's rights can take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
         return Err(Exit::Usage(advice));
     }
 
@@ -113,7 +114,7 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     if let Some(ttl) = ttl {
         put = put.ttl(ttl);
     }
-    put.await.map_err(|error| Exit::stopped(error, "Nobody has got the ticket, so it is safe to issue another."))?;
+    put.await.map_err(|error| Exit::stopped(error, "Nobody received the ticket, so it is safe to issue another."))?;
 
     match output.format {
         Format::Json => output.line(json!({ "ticket": ticket, "key": key })),

@@ -150,9 +150,9 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
         UserCommand::Rotate { name, overlap } => {
             let made = admin.rotate_token(&name, overlap).await.map_err(Exit::Users)?;
             let end = if overlap.as_secs() == 0 {
-                "has ended".to_owned()
+                "has expired".to_owned()
             } else {
-                format!("ends at {}", time(SystemTime::now() + overlap))
+                format!("expires at {}", time(SystemTime::now() + overlap))
             };
             return report_token(&format!("the old token of user {name} {end}"), &made, output);
         }
@@ -208,11 +208,11 @@ fn report(done: &str, token: Option<&str>, changed: &Changed, output: &Output) -
     unconfirmed(&changed.unconfirmed).map_or(Ok(()), |message| Err(Exit::NotReady { message, waited: true }))
 }
 
-const OFF: &str = "authentication is off: rights and limits hold only after `kv auth enable --keep NAMES`";
+const OFF: &str = "authentication is off: rights and limits apply only after `kv auth enable --keep NAMES`";
 
 fn unconfirmed(nodes: &[NodeId]) -> Option<String> {
     let names: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
-    let advice = "such a node decides as before until it hears another member, so stop it if clients reach it";
+    let advice = "such a node applies the old rules until it hears from another member, so stop it if clients reach it";
     (!names.is_empty()).then(|| format!("not confirmed by {}; {advice}", names.join(", ")))
 }
 

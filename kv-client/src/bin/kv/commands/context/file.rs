@@ -73,14 +73,14 @@ impl Contexts {
         };
         let refused = |cause: &str| Exit::Usage(format!("{}: {cause}", shown_path(&path)));
         if !found.is_file() || found.len() > FILE_BYTES_MAX {
-            return Err(refused("this is no file of at most 1 MiB"));
+            return Err(refused("this is not a file of at most 1 MiB"));
         }
         let bytes = fs::read(&path).map_err(|error| refused(&error.to_string()))?;
         let mut contexts: Self = Self::parse(&bytes).map_err(|cause| refused(&cause))?;
         let has_token =
             contexts.contexts.values().any(|context| context.token.is_some() || super::has_token(&context.endpoints));
         if has_token && found.permissions().mode() & 0o077 != 0 {
-            return Err(refused("it holds tokens, and is open to other users; run chmod 600 on it"));
+            return Err(refused("it holds tokens, and other users can access it; run chmod 600 on it"));
         }
         let beside = clusters_path(&path);
         let clusters = match fs::read(&beside) {
@@ -105,8 +105,9 @@ impl Contexts {
     /// Applies `change` to the saved contexts, and atomically replaces the file. A lock makes other commands that
     /// modify the file wait.
     pub(super) fn change(change: impl FnOnce(&mut Self) -> Result<(), Exit>) -> Result<(), Exit> {
-        let path = path()
-            .ok_or_else(|| Exit::Usage("HOME is not set; name the file of contexts in KV_CONTEXTS".to_owned()))?;
+        let path = path().ok_or_else(|| {
+            Exit::Usage("HOME is not set; set KV_CONTEXTS to the path of the contexts file".to_owned())
+        })?;
         let failed = |error: io::Error| Exit::Failure(format!("{}: {error}", shown_path(&path)));
         // Resolve symlinks, so that the link's target is replaced and not the link itself.
         let real = fs::canonicalize(&path).or_else(|_| std::path::absolute(&path)).map_err(failed)?;

@@ -128,7 +128,7 @@ async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
         }),
         Err(error) => {
             eprintln!(
-                "kv: {error}\n    The context takes any cluster at its addresses, until `kv context use` finds one."
+                "kv: {error}\n    The context accepts any cluster at its addresses, until `kv context use` finds one."
             );
             Ok(())
         }
@@ -202,8 +202,8 @@ fn has_token(address: &str) -> bool {
 
 /// Returns the usage error for a token that was passed as a command-line argument.
 pub(crate) fn token_as_argument() -> Exit {
-    let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or pipe \
-                   it to `kv context add NAME ADDRESS --token-stdin`";
+    let message = "other users of this machine can see arguments, so kv does not accept a token there; put it into \
+                   KV_TOKEN, or pipe it to `kv context add NAME ADDRESS --token-stdin`";
     Exit::Usage(message.to_owned())
 }
 

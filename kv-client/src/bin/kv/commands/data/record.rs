@@ -61,9 +61,9 @@ impl Record {
             return Err("\"by\" belongs to an incr of `kv txn`".to_owned());
         }
         let Some(millis) = number("ttl_ms", self.ttl_ms.as_ref())? else { return Ok(None) };
-        Ttl::from_millis(millis)
-            .map(|_| Some(Duration::from_millis(millis)))
-            .map_err(|error| format!("\"ttl_ms\" is {millis}: {}; without the field a key stays", error.message()))
+        Ttl::from_millis(millis).map(|_| Some(Duration::from_millis(millis))).map_err(|error| {
+            format!("\"ttl_ms\" is {millis}: {}; omit the field for a key that never expires", error.message())
+        })
     }
 
     /// Parses the record's revision, if it has one.
@@ -103,7 +103,7 @@ pub(crate) fn cause(error: &serde_json::Error) -> String {
         Some(("unknown field `incomplete`", _)) => INCOMPLETE.to_owned(),
         Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
         None if error.is_eof() => "the JSON ends too early".to_owned(),
-        None if cause == "expected value" => "this is no JSON value; put text in double quotes".to_owned(),
+        None if cause == "expected value" => "this is not a JSON value; put text in double quotes".to_owned(),
         None => cause.to_owned(),
     };
     format!("column {}: {}", error.column(), shown(cause.as_bytes()))
@@ -116,14 +116,14 @@ fn bytes(name: &str, fields: [Option<Value>; 3]) -> Result<Option<Vec<u8>>, Stri
         return Err(format!("there are both \"{name}{suffix}\" and \"{name}{other}\"; keep one"));
     }
     let Value::String(text) = field else {
-        return Err(format!("\"{name}{suffix}\" is no string; keys and values are bytes, so put it in quotes"));
+        return Err(format!("\"{name}{suffix}\" is not a string; keys and values are bytes, so put it in quotes"));
     };
     match suffix {
         "" => Ok(Some(text.into_bytes())),
         "64" => {
             from_base64(&text).map(Some).ok_or_else(|| format!("\"{name}64\" is no base64; text belongs in \"{name}\""))
         }
-        _ => from_hex(&text).map(Some).ok_or_else(|| format!("\"{name}_hex\" is no pairs of hexadecimal digits")),
+        _ => from_hex(&text).map(Some).ok_or_else(|| format!("\"{name}_hex\" must be pairs of hexadecimal digits")),
     }
 }
 
@@ -148,7 +148,7 @@ fn number(name: &str, field: Option<&Value>) -> Result<Option<u64>, String> {
     let Some(field) = field else { return Ok(None) };
     let float = || field.as_f64().filter(|is| is.fract() == 0.0 && (0.0..EXACT_MAX).contains(is)).map(|is| is as u64);
     let number = field.as_u64().or_else(float).or_else(|| field.as_str()?.parse().ok());
-    number.map(Some).ok_or_else(|| format!("\"{name}\" is no whole number from 0 on; write only its digits"))
+    number.map(Some).ok_or_else(|| format!("\"{name}\" is not a non-negative whole number; write only its digits"))
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ async fn write_all(mut parts: Parts, mut list: List<'_>) -> Result<(), Exit> {
             Ok(None) => return list.end(),
             Err(error) if list.listed == 0 => return Err(error.into()),
             Err(error) => {
-                return Err(Exit::stopped(error, format!("The list ends early, after {}.", counted(list.listed))));
+                return Err(Exit::stopped(error, format!("The list is truncated after {}.", counted(list.listed))));
             }
         }
     }
@@ -140,7 +140,7 @@ fn as_json(entry: &KeyEntry, keys_only: bool) -> serde_json::Value {
 pub(crate) fn check_delete(prefix: Option<&[u8]>, yes: bool) -> Result<(), Exit> {
     let refusal = match prefix {
         Some([]) => "the prefix is empty. To delete every key, write --all-keys",
-        _ if !yes && !io::stdin().is_terminal() => "there is no terminal to ask on. Confirm with --yes",
+        _ if !yes && !io::stdin().is_terminal() => "there is no terminal to prompt on. Confirm with --yes",
         _ => return Ok(()),
     };
     Err(Exit::Usage(format!("nothing was deleted: {refusal}")))
@@ -168,7 +168,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
     let bar = progress::bar("deleting", total);
     // If the count was 0, the user was never prompted, so keys created since then must not be deleted without --yes.
     if yes || total != Some(0) {
-        let rest = || format!("At least {} went. The same command deletes the rest.", counted(bar.position()));
+        let rest = || format!("Deleted at least {}. The same command deletes the rest.", counted(bar.position()));
         tokio::select! {
             done = client.delete_prefix(prefix).allow_all_keys().on_progress(|keys| bar.set_position(keys)) => {
                 done.map_err(|error| Exit::stopped(error, rest()))?;

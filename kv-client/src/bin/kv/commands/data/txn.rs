@@ -68,7 +68,7 @@ pub(crate) fn read(path: Option<&Path>) -> Result<Script, Exit> {
         .map_err(|error| Exit::Failure(format!("{name}: {error}")))?;
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         return Err(Exit::Usage(format!(
-            "{name} is longer than 32 MiB; a transaction has at most 2 MiB, so divide it"
+            "{name} is larger than 32 MiB; a transaction can have at most 2 MiB, so split it"
         )));
     }
     parse(&bytes).map_err(|why| Exit::Usage(format!("{name}: {why}\n    Nothing was changed.")))
@@ -138,9 +138,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
         ("del", None, None, None) => Verb::Delete,
         ("incr", None, None, None) => Verb::Increment(by.ok_or("\"by\" is missing; write the number to add")??),
         _ => {
-            return Err(format!(
-                "{name} has a field too many; only put has a value and ttl_ms, only require a revision"
-            ));
+            return Err(format!("{name} has an extra field; only put has a value and ttl_ms, only require a revision"));
         }
     };
     Statement::new(record.key()?, verb)
@@ -153,7 +151,7 @@ pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Resu
     let results = statement::results(&script.statements, &committed);
     if results.iter().any(|done| done.revision.is_none()) {
         eprintln!(
-            "kv: the transaction is committed, but its answer was lost, and the shard has forgotten what it read"
+            "kv: the transaction is committed, but its answer was lost, and the shard no longer has the values it read"
         );
     }
     let mut text = Vec::new();
@@ -240,7 +238,7 @@ mod tests {
             (b"get a\nget \xfc".to_vec(), "line 2: the byte 0xfc"),
             (b"# nothing\n".to_vec(), "there is no statement"),
             (second(r#"{"key":"a"}"#), "line 3: \"op\" is missing"),
-            (second(r#"{"op":"put","key":"a","value":"b","revision":1}"#), "line 3: put has a field too many"),
+            (second(r#"{"op":"put","key":"a","value":"b","revision":1}"#), "line 3: put has an extra field"),
             (second(r#"{"op":"put","key":"a","value":"b","ttl":1}"#), "line 3: column 39: unknown field `ttl`"),
             (
                 second(r#"{"op":"put","key":"a","value":"b","ttl_ms":1,"keep_ttl":true}"#),

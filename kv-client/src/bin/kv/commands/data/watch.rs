@@ -28,7 +28,7 @@ const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
     let listen = |kind| {
-        crate::signals::listen(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
+        crate::signals::listen(kind).map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))
     };
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
@@ -40,7 +40,7 @@ pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result
         }
     };
     let ended = follow(&mut watching, &mut written, watch.keys_only, output, signalled).await;
-    let resume = format!("To go on from here, watch the same keys with --after {written}");
+    let resume = format!("To resume from here, watch the same keys with --after {written}");
     match ended {
         Ok(()) => {
             eprintln!("{resume}");
@@ -62,7 +62,7 @@ async fn follow(
     let mut signalled = pin!(signalled);
     match output.format {
         Format::Json => json_line(&mut text, &json!({ "event": "started", "token": written.to_string() })),
-        Format::Table => eprintln!("watching; Ctrl-C ends it"),
+        Format::Table => eprintln!("watching; press Ctrl-C to stop"),
         Format::Raw => {}
     }
 

@@ -158,7 +158,7 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             report(1, "topic", "deleted", output)
         }
         TopicCommand::Purge { topic, yes } => {
-            confirm(yes, &format!("Delete all messages of {topic}, also those that no group has had?"))?;
+            confirm(yes, &format!("Delete all messages of {topic}, including those that no group has received?"))?;
             report(client.topic(topic).purge().await?, "message", "purged", output)
         }
 
@@ -193,11 +193,11 @@ async fn rewind(topic: Topic, group: &str, to: Start, yes: bool, output: &Output
     if to == Start::Now {
         return Err(Exit::Usage(format!("nothing was changed: {advice}")));
     }
-    confirm(yes, &format!("Let the group {group} have messages again that it has had?"))?;
+    confirm(yes, &format!("Redeliver messages that the group {group} has already received?"))?;
 
     let again = topic.group(group).rewind(to).await?;
     if again == 0 {
-        eprintln!("kv: the group has had no stored message from there on, and {advice}.");
+        eprintln!("kv: the group has not received any stored message from that position on, and {advice}.");
     }
     report(again, "message", "rewound", output)
 }

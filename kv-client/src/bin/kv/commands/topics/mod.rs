@@ -32,7 +32,9 @@ const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 type Signals = BoxStream<'static, Signal>;
 
 fn signals() -> Result<Signals, Exit> {
-    lock::listen().map(StreamExt::boxed).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
+    lock::listen()
+        .map(StreamExt::boxed)
+        .map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))
 }
 
 /// Prints a transient error, such as an outage, and returns `Ok`. Any other error is returned to the caller.
@@ -64,7 +66,9 @@ fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> V
 
 fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
     if !yes && !io::stdin().is_terminal() {
-        return Err(Exit::Usage("nothing was changed: there is no terminal to ask on. Confirm with --yes".to_owned()));
+        return Err(Exit::Usage(
+            "nothing was changed: there is no terminal to prompt on. Confirm with --yes".to_owned(),
+        ));
     }
     if yes || input::prompt_yes_no(&shown(question.as_bytes())) {
         Ok(())

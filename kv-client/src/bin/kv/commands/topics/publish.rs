@@ -127,7 +127,7 @@ impl Lines {
         let first = self.next;
         let mut signals = signals()?;
         if file.is_terminal() {
-            eprintln!("Each line is a message. Ctrl-D ends it.");
+            eprintln!("Each line is a message. Press Ctrl-D to finish.");
         }
         let (sender, mut batches) = mpsc::channel(1);
         thread::spawn(move || read_batches(file, first, &sender).map_err(|why| sender.blocking_send(Err(why))));
@@ -171,7 +171,7 @@ impl Lines {
 
     fn resume(&self) -> String {
         format!(
-            "All lines before line {0} are published; give the same input with --from-line {0} to go on.",
+            "All lines before line {0} are published; give the same input with --from-line {0} to resume.",
             self.next
         )
     }
@@ -242,7 +242,7 @@ fn read_line(
 
     // UTF-32 starts with the same byte order mark as UTF-16, and then decodes as text with NUL characters.
     if input.is_utf16() && (line.contains(&0) || str::from_utf8(&line).is_err()) {
-        return Err("the input begins as UTF-16, and this line is no such text; save it as UTF-8".to_owned());
+        return Err("the input begins as UTF-16, but this line is not valid UTF-16; save it as UTF-8".to_owned());
     }
 
     // The decoder does not normalize CR LF in binary lines, so strip the CR here.

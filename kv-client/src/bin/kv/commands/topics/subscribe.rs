@@ -39,7 +39,7 @@ pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> R
     let left = wanted.limit.unwrap_or(u64::MAX);
     let mut follower = Follower { subscriber, written, left, text: Vec::new(), output };
     let ended = follower.follow().await;
-    let resume = format!("To go on from here, subscribe with --from {}", follower.written);
+    let resume = format!("To resume from here, subscribe with --from {}", follower.written);
     match ended {
         Err(Exit::Error(error)) if error.kind() == kv_client::ErrorKind::Denied => Err(Exit::stopped(error, resume)),
         Err(Exit::Failure(why)) => Err(Exit::Failure(format!("{why}\n    {resume}"))),
@@ -63,7 +63,7 @@ impl Follower<'_> {
         let mut signals = signals()?;
         match output.format {
             Format::Json => output.line(json!({ "event": "started", "position": self.written.to_string() }))?,
-            Format::Table => eprintln!("subscribed; Ctrl-C ends it"),
+            Format::Table => eprintln!("subscribed; press Ctrl-C to stop"),
             Format::Raw => {}
         }
 

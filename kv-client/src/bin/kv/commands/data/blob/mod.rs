@@ -210,7 +210,7 @@ async fn name_to_put(
     let unnamed =
         |cause: &str| Exit::Usage(format!("{cause}, so nothing is stored; name the blob, as in {place}cat.jpg"));
     let file_name = match &source.name {
-        Some(name) => name.to_str().ok_or_else(|| unnamed("the file's name is no UTF-8"))?,
+        Some(name) => name.to_str().ok_or_else(|| unnamed("the file's name is not valid UTF-8"))?,
         None if folder.is_empty() => return Err(unnamed("the input has no name")),
         None => {
             eprintln!("kv: the input has no name, so the blob is called {place}, and replaces any other of that name");
@@ -236,7 +236,8 @@ async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path
     let download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
 
     // Handle signals here so that the sink is dropped, which removes its temporary file.
-    let mut signals = lock::listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
+    let mut signals =
+        lock::listen().map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))?;
     let mut sink = tokio::select! {
         opened = Sink::open(file) => opened?,
         _ = signals.next() => return Err(Exit::Failure("interrupted\n    Nothing is written.".to_owned())),

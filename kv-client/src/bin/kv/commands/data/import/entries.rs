@@ -178,7 +178,7 @@ mod tests {
         }
         assert!(lines(&format!("[{GOOD},\n{GOOD}"), 1).unwrap_err().cause.contains("cut short"));
         let endless = b"{\"key\":\"".chain(std::io::repeat(b'a'));
-        assert!(read(endless, 1, |_| true).unwrap_err().cause.contains("longer than 16 MiB"));
+        assert!(read(endless, 1, |_| true).unwrap_err().cause.contains("larger than 16 MiB"));
     }
 
     #[test]
@@ -201,8 +201,8 @@ mod tests {
     #[test]
     fn a_mistake_gets_its_line_and_its_cause() {
         for (wrong, cause) in [
-            ("a,1", "no JSON object"),
-            ("[1]", "no JSON object"),
+            ("a,1", "not a JSON object"),
+            ("[1]", "not a JSON object"),
             ("{", "ends too early"),
             (r#"{"key":"a","val"#, "ends too early"),
             (r#"{"key":"a","value":"1"}x"#, "column 24: trailing characters"),

@@ -229,7 +229,7 @@ impl Dump {
     pub(super) fn check_values(&self) -> Result<(), InputError> {
         let Some(first) = self.held.first() else { return Ok(()) };
         let cause = format!(
-            "this dump of etcd has no value in {}; make it without --keys-only. If the values are really empty, add \
+            "this etcd dump has no value in {}; make it without --keys-only. If the values are really empty, add \
              --empty-values",
             counted(self.held.len() as u64)
         );
@@ -239,7 +239,10 @@ impl Dump {
     pub(super) fn report(self) -> Report {
         let mut left_out = self.refusals;
         if self.further_refusals > 0 {
-            left_out.push(format!("also left out for the size of key or value: {}", counted(self.further_refusals)));
+            left_out.push(format!(
+                "also left out because of the size of the key or value: {}",
+                counted(self.further_refusals)
+            ));
         }
         if self.is_limited {
             left_out.push(
@@ -252,12 +255,14 @@ impl Dump {
         match self.options.leased {
             _ if self.leased == 0 => {}
             None => left_out.push(format!(
-                "left out {leased}, since a dump does not say when leases end. Import it again with a time to live, as in \
-                 `--leased 60s`, or with `--leased permanent` or `--leased skip`"
+                "left out {leased}, since a dump does not say when leases expire. Import it again with a time to live, \
+                 as in `--leased 60s`, or with `--leased permanent` or `--leased skip`"
             )),
             Some(LeasePolicy::Skip) => notes.push(format!("skipped {leased}")),
             Some(LeasePolicy::Permanent) => notes.push(format!("{leased} will never expire")),
-            Some(LeasePolicy::Ttl(time)) => notes.push(format!("{leased} will expire after {}", console::time_left(Some(time)))),
+            Some(LeasePolicy::Ttl(time)) => {
+                notes.push(format!("{leased} will expire after {}", console::time_left(Some(time))))
+            }
         }
 
         if self.is_stripped && self.leased == 0 {
@@ -296,5 +301,5 @@ fn parse<'a, T: Deserialize<'a>>(object: &'a Object) -> Result<T, String> {
 
 fn decode(field: &str, text: &str) -> Result<Bytes, String> {
     let bytes = STANDARD.decode(text).map(Bytes::from);
-    bytes.map_err(|_| format!("\"{field}\" is no base64; import the dump as etcdctl has written it"))
+    bytes.map_err(|_| format!("\"{field}\" is no base64; import the dump as etcdctl wrote it"))
 }

@@ -83,7 +83,7 @@ key64 and value64 hold base64. A value that is not a string is stored as JSON:
   {"key":"b","ttl_ms":30000,"value64":"/wA="}
   {"key":"c","value":{"price":1.50}}
 
-A dump of etcd is recognized and decoded:
+An etcd dump is recognized and decoded:
   etcdctl get "" --prefix -w json > dump.json
   kv import dump.json"#;
 
@@ -153,7 +153,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     };
     let reader = thread::Builder::new()
         .spawn(reader)
-        .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
+        .map_err(|error| Exit::Failure(format!("can't start a thread: {error}")))?;
 
     let bar = progress::bar("importing", total);
     let mut next_line = import.from_line;
@@ -163,8 +163,8 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 
     // An etcd dump can't be resumed: it is usually a single line, and only a complete import counts all skipped keys.
     let resume = match has_dump.load(Ordering::Relaxed) {
-        true => "A part of the keys may be written. Import the whole dump again.".to_owned(),
-        false => format!("The lines before line {next_line} are written. Go on with --from-line {next_line}"),
+        true => "Some keys may have been written. Import the whole dump again.".to_owned(),
+        false => format!("The lines before line {next_line} are written. Resume with --from-line {next_line}"),
     };
     match written {
         Err(StopReason::InvalidInput(InputError { line, cause })) if imported == 0 => {
@@ -184,7 +184,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
             let report =
                 reader.join().map_err(|_| Exit::Failure(format!("{name} was not read to its end. {resume}")))?;
             if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
-                eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
+                eprintln!("kv: {name} has no entry; if it is an export, the export had no keys or failed");
             }
             print_result(written, report, output)
         }
@@ -210,7 +210,7 @@ fn print_result(Imported { written, mut left_out }: Imported, report: Report, ou
 
     left_out.extend(report.left_out);
     if !left_out.is_empty() {
-        let message = format!("{}\n    All else is written: {}.", left_out.join("\nkv: "), counted(written));
+        let message = format!("{}\n    Everything else was written: {}.", left_out.join("\nkv: "), counted(written));
         return Err(Exit::Status(LEFT_OUT, Some(message)));
     }
     match output.format {

@@ -118,7 +118,7 @@ impl<R: Read> Objects<R> {
         let mut counting = skipped.bytes.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize);
         let cause = match read {
             Err(cause) if counting.any(has_text) => format!("{cause}, and reaches into --from-line {}", self.from_line),
-            Ok(()) if skipped.is_at_kvs() => "a dump of etcd is imported whole; leave --from-line out".to_owned(),
+            Ok(()) if skipped.is_at_kvs() => "an etcd dump must be imported in full; leave --from-line out".to_owned(),
             _ => return Ok(()),
         };
         Err(InputError { line, cause })
@@ -147,7 +147,7 @@ impl<R: Read> Objects<R> {
             }
             let budget = OBJECT_BYTES_MAX - object.bytes.len();
             if budget == 0 {
-                return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
+                return Ok(Err("the entry is larger than 16 MiB; a value can have at most 1 MiB"));
             }
 
             let (length, end) = object.brackets.scan(&arrived[..arrived.len().min(budget)]);
@@ -201,7 +201,7 @@ impl<R: Read> Objects<R> {
             (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
             (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
             (Ok(_), None) => {
-                r#"this is no JSON object; write entries such as {"key":"a","value":"1"}, or give etcdctl -w json"#
+                r#"this is not a JSON object; write entries such as {"key":"a","value":"1"}, or give etcdctl -w json"#
                     .to_owned()
             }
         };
@@ -220,7 +220,7 @@ impl<R: Read> Objects<R> {
         if self.is_in_array || self.dump.is_some() {
             return Err(InputError {
                 line: self.line,
-                cause: "the array has no end; the input may be cut short".to_owned(),
+                cause: "the array is not closed; the input may be cut short".to_owned(),
             });
         }
         Ok(())
@@ -335,6 +335,6 @@ mod tests {
             objects.next().map(|object| object.unwrap().text.len())
         };
         assert_eq!(first_of(OBJECT_BYTES_MAX), Ok(OBJECT_BYTES_MAX));
-        assert!(first_of(OBJECT_BYTES_MAX + 1).unwrap_err().cause.contains("longer than 16 MiB"));
+        assert!(first_of(OBJECT_BYTES_MAX + 1).unwrap_err().cause.contains("larger than 16 MiB"));
     }
 }

@@ -30,11 +30,11 @@ impl<R: Read> Text<R> {
                 Err("it is compressed; unpack it, as in `gzip -dc FILE | kv import -`".to_owned())
             }
             [0, 0, 0, 0] => Err(
-                "it is no text; in place of a snapshot of etcd, import the output of `etcdctl get \"\" --prefix -w json`"
+                "it is not text; instead of an etcd snapshot, import the output of `etcdctl get \"\" --prefix -w json`"
                     .to_owned(),
             ),
             [0xff, 0xfe, 0, 0] | [_, 0, 0, 0] | [0, 0, ..] => {
-                Err("it is UTF-32 or no text; save the file as UTF-8".to_owned())
+                Err("it is UTF-32 or not text; save the file as UTF-8".to_owned())
             }
             _ => Ok(Self { decoder: Decoder::new(first, input), piece: Vec::new(), consumed: 0, has_ended: false }),
         }
@@ -62,8 +62,10 @@ impl<R: Read> Text<R> {
     /// Validates bytes from this reader as UTF-8. The error message is phrased for the input's original encoding.
     pub(super) fn checked<'a>(&self, bytes: &'a [u8]) -> Result<&'a str, String> {
         std::str::from_utf8(bytes).map_err(|error| match self.decoder.is_utf16() {
-            false => format!("the byte 0x{:02x} is no UTF-8; save the file as UTF-8", bytes[error.valid_up_to()]),
-            true => "it is UTF-16 with half a character; save the file as UTF-8".to_owned(),
+            false => {
+                format!("the byte 0x{:02x} is not valid UTF-8; save the file as UTF-8", bytes[error.valid_up_to()])
+            }
+            true => "it is UTF-16 with an incomplete character; save the file as UTF-8".to_owned(),
         })
     }
 }
@@ -114,8 +116,8 @@ mod tests {
     fn other_input_is_refused_with_its_cause() {
         for (bytes, cause) in [
             (&b"a\n\xfc"[..], "the byte 0xfc"),
-            (b"\xff\xfea\0\x00\xd8", "half a character"),
-            (b"\xff\xfea", "half a character"),
+            (b"\xff\xfea\0\x00\xd8", "an incomplete character"),
+            (b"\xff\xfea", "an incomplete character"),
             (b"\xff\xfe\0\0", "UTF-32"),
             (b"\x1f\x8b\x08", "compressed"),
         ] {

@@ -65,7 +65,7 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     let name = shown(lock.options.name.as_encoded_bytes());
     // Install the signal handlers before trying to acquire the lock. A signal that killed `kv` outright could leave the
     // lock held.
-    let mut signals = listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
+    let mut signals = listen().map_err(|error| Exit::Failure(format!("can't install signal handlers: {error}")))?;
     let guard = acquire(&client, &lock.options, &mut signals).await?;
     let ended = supervise(&lock.command, &guard, &mut signals).await;
     // Releasing the lock also detects a loss that no renewal has noticed yet.
@@ -73,10 +73,10 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     match released {
         Some(Ok(())) => {}
         Some(Err(error)) if error.kind() != ErrorKind::Conflict => {
-            eprintln!("kv: the lock \"{name}\" may stay until its time to live ends: {error}");
+            eprintln!("kv: the lock \"{name}\" may stay until its time to live expires: {error}");
         }
         _ => {
-            let fate = if ended?.is_none() { "was ended" } else { "has run to its end" };
+            let fate = if ended?.is_none() { "was terminated" } else { "ran to completion" };
             return Err(Exit::Status(8, Some(format!("the lock \"{name}\" was lost, and the command {fate}"))));
         }
     }
@@ -135,7 +135,7 @@ async fn supervise(
     guard: &LockGuard,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
 ) -> Result<Option<Termination>, Exit> {
-    let failure = |error: io::Error| Exit::Failure(format!("the command can't be watched: {error}"));
+    let failure = |error: io::Error| Exit::Failure(format!("can't wait for the command: {error}"));
     let mut children = signal(SignalKind::child()).map_err(failure)?;
     let mut family = start(command, guard)?;
 

@@ -94,7 +94,7 @@ impl Runner {
                 // Wait for cancellation, so that the worker releases the message.
                 self.end_with(exit);
                 job.cancelled().await;
-                "kv has ended".to_owned()
+                "kv exited".to_owned()
             }
         };
         let nack = Nack::new(reason);
@@ -103,7 +103,7 @@ impl Runner {
 
     /// Runs the command for one message. Returns `None` if the command succeeded, and otherwise the reason it failed.
     async fn supervise(&self, job: &Job) -> Result<Option<String>, Exit> {
-        let failure = |error| Exit::Failure(format!("the command can't be watched: {error}"));
+        let failure = |error| Exit::Failure(format!("can't wait for the command: {error}"));
         let mut children = signal(SignalKind::child()).map_err(failure)?;
         let mut signals = signals()?;
         let mut family = dispatch::start(&self.args.command, job)?;
@@ -129,7 +129,7 @@ impl Runner {
                 _ => Ok(format!("the command ended with status {status}")),
             },
             () = job.cancelled() => Ok("the command was cancelled".to_owned()),
-            () = sleep(self.args.command_timeout) => Ok("the command was ended at its --command-timeout".to_owned()),
+            () = sleep(self.args.command_timeout) => Ok("the command was stopped at its --command-timeout".to_owned()),
         };
 
         // No process from this attempt may still be running when the next attempt starts.

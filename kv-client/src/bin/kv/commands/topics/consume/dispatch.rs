@@ -31,7 +31,7 @@ pub(super) fn start(command: &[OsString], delivery: &Delivery) -> Result<Process
     // partial message for the whole.
     let input = tempfile::tempfile()
         .and_then(|mut file| file.write_all(&delivery.value).and_then(|()| file.rewind()).map(|()| file))
-        .map_err(|error| Exit::Failure(format!("no temporary file takes the message: {error}; set TMPDIR")))?;
+        .map_err(|error| Exit::Failure(format!("can't write the message to a temporary file: {error}; set TMPDIR")))?;
     let key = delivery.key.as_deref().filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0));
     let mut command = Command::new(program);
     command.args(arguments).stdin(input).env("KV_MESSAGE_KEY", OsStr::from_bytes(key.unwrap_or_default()));

@@ -66,7 +66,7 @@ fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
     if pause < Duration::from_millis(1) {
         Ok(pause)
     } else {
-        console::ttl(typed).map_err(|_| "a pause is at most 100 years".to_owned())
+        console::ttl(typed).map_err(|_| "a delay can be at most 100 years".to_owned())
     }
 }
 
