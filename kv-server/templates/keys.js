@@ -21,7 +21,7 @@ export let listKeys = async () => {};
 export function element(id, type) {
   const found = document.getElementById(id);
   if (found instanceof type) return found;
-  throw new Error(`the page lacks #${id}`);
+  throw new Error(`the page has no #${id}`);
 }
 
 /**
@@ -42,7 +42,7 @@ function span(ms) {
 
 /** @param {unknown} error */
 function reason(error) {
-  return error instanceof Error && error.cause ? error.message : "The node did not answer.";
+  return error instanceof Error && error.cause ? error.message : "The node did not respond.";
 }
 
 /** @param {Ask} ask */
@@ -114,7 +114,7 @@ function startEditor(ask) {
       // The write may still have succeeded: the browser may have sent the request twice, or the error may have come
       // from a proxy instead of the node.
       const isConflict = error instanceof Error && error.cause === 412;
-      form.told.value = `${isConflict ? "The key has changed, or exists already." : reason(error)} Open it anew to see what it holds.`;
+      form.told.value = `${isConflict ? "The key has changed, or already exists." : reason(error)} Reopen it to see its current value.`;
     }
     listKeys();
   }

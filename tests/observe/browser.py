@@ -8,11 +8,11 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 # Each screen, with a text that only it has.
 SCREENS = {
-    "overview": "Needs a person",
+    "overview": "Needs attention",
     "nodes": "Sync p99",
-    "shards": "the worst first",
+    "shards": "worst first",
     "keys": "Expires in",
-    "topics": "Topics and their groups",
+    "topics": "Topics and consumer groups",
     "hot": "Busiest shards",
 }
 

@@ -37,7 +37,7 @@ impl Journal {
     }
 
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
-        self.record(vec!["this node has started".to_owned()]);
+        self.record(vec!["this node started".to_owned()]);
         let look = || (reachable_peers(&shared), shared.view.map(), *shared.settings.borrow());
         let (mut peers_before, mut map_before, mut settings_before) = look();
         loop {
@@ -71,7 +71,7 @@ impl Journal {
 /// would crowd out all other events.
 fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
     let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
-    let mut events: Vec<_> = joined.map(|node| format!("node {} has joined", node.node)).collect();
+    let mut events: Vec<_> = joined.map(|node| format!("node {} joined", node.node)).collect();
     for node in before.nodes.iter().map(|node| node.node) {
         let member_state = now.members.standing(node);
         events.extend(
@@ -80,6 +80,6 @@ fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
         );
     }
     let new: Vec<_> = now.shards.iter().map(|row| row.shard).filter(|shard| before.row(*shard).is_none()).collect();
-    events.extend((!new.is_empty()).then(|| format!("splitting has made {}", shard_names(&new))));
+    events.extend((!new.is_empty()).then(|| format!("a split created {}", shard_names(&new))));
     events
 }

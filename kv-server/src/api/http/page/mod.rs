@@ -90,7 +90,7 @@ pub(super) struct Page {
 
 /// Returns the routes for a node whose web UI is disabled: a 404 at `/` that explains how to enable it.
 pub(super) fn disabled_routes() -> Router {
-    Router::new().route("/", get((StatusCode::NOT_FOUND, "this node serves no page; start it with --ui\n")))
+    Router::new().route("/", get((StatusCode::NOT_FOUND, "this node does not serve the web UI; start it with --ui\n")))
 }
 
 impl Page {

@@ -46,9 +46,10 @@ impl ScreenRequest {
     pub(super) fn parse(query: &Query) -> Result<Self, Error> {
         query.allow("the page", &["screen", "node", "from"])?;
         let screens = ["overview", "nodes", "shards", "keys", "topics", "hot"];
-        let screen =
-            |text: &str| screens.into_iter().find(|it| *it == text).ok_or(format!("it can be {}", screens.join(", ")));
-        let number = |name| query.read(name, |text| text.parse().map_err(|_| "it is no number".to_owned()));
+        let screen = |text: &str| {
+            screens.into_iter().find(|it| *it == text).ok_or(format!("it must be one of {}", screens.join(", ")))
+        };
+        let number = |name| query.read(name, |text| text.parse().map_err(|_| "it is not a number".to_owned()));
         Ok(Self {
             screen: query.read("screen", screen)?.unwrap_or(screens[0]),
             node: number("node")?,
@@ -99,7 +100,7 @@ impl Screen<'_> {
         match self.view.layout().last_backup {
             Some(last) => format!("{} ago", format::span(last.elapsed().unwrap_or_default().as_secs())),
             None if self.view.layout().outlook.is_some() => "none".to_owned(),
-            None => "not known".to_owned(),
+            None => "unknown".to_owned(),
         }
     }
 
