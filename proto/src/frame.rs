@@ -239,13 +239,13 @@ pub fn decode<F: Frame>(bytes: Bytes) -> Result<F, Status> {
         absent = (items == 0).then_some(list.path);
         if items > list.items_max {
             return Err(Status::resource_exhausted(format!(
-                "a message with a list of {items} items, of which {} are the most",
+                "a message with a list of {items} items, but the limit is {}",
                 list.items_max
             )));
         }
     }
     F::decode(bytes)
-        .map_err(|error| Status::invalid_argument(format!("these bytes are no message of kv's protocol: {error}")))
+        .map_err(|error| Status::invalid_argument(format!("these bytes are not a message of kv's protocol: {error}")))
 }
 
 /// Counts the elements of all repeated fields that match `path` in an encoded message. Like decoding, counting stops at

@@ -58,7 +58,7 @@ EXITS = [
 
 # What `kv status` says of a replica.
 TROUBLES = [
-    Advice("its state is lost, and it waits for that of another replica", Step.AWAIT_OR_RECOVER, is_harmed),
+    Advice("its state is lost, and it is waiting for a copy from another replica", Step.AWAIT_OR_RECOVER, is_harmed),
     Advice("out of service", Step.RESTART, is_harmed),
 ]
 
@@ -70,7 +70,7 @@ WARNINGS = [
 # The refusals of `kv-server recover`.
 REFUSALS = [
     Advice("see what its checkpoints still hold", Step.FROM_CHECKPOINTS, is_harmed),
-    Advice("Leave this directory out|leave it out|is no data directory of a node", Step.LEAVE_OUT, is_harmed),
+    Advice("Leave this directory out|leave it out|is not a node's data directory", Step.LEAVE_OUT, is_harmed),
 ]
 
 

@@ -75,9 +75,9 @@ def printed_command(text: str) -> list[str]:
 
 def named_loss(report: str) -> float | None:
     """The time from which on a report gives writes up, or None if it promises them all."""
-    if re.search("lost everything|can have lost the last acknowledged writes", report):
+    if re.search("lost everything|may have lost the last acknowledged writes", report):
         return 0
     if "lost every write since" not in report:
         return None
-    made = re.search(r"the checkpoints that go on were made from (\S+Z)", report)
+    made = re.search(r"the surviving checkpoints were made from (\S+Z)", report)
     return datetime.fromisoformat(made[1]).timestamp() - CHECKPOINT_SECS_MAX if made else 0

@@ -135,9 +135,9 @@ def test_a_recovery_may_keep_copies_only_where_files_were_corrupt(tmp_path: Path
 
 @pytest.mark.parametrize("option", ["--lost-nodes 2", "--from-checkpoints"])
 def test_advice_to_give_up_intact_data_is_rejected(option: str) -> None:
-    checks.check_recover_advice(f"To go on:\n    {RECOVER}\n", RECOVER)
+    checks.check_recover_advice(f"To proceed:\n    {RECOVER}\n", RECOVER)
     with pytest.raises(Failure, match="gives up intact data"):
-        checks.check_recover_advice(f"To go on:\n    {RECOVER} {option}\n", RECOVER)
+        checks.check_recover_advice(f"To proceed:\n    {RECOVER} {option}\n", RECOVER)
 
 
 def controls(**calls: list[str]) -> plan.Controls:

@@ -22,7 +22,7 @@ from moments import Moment
 from recovery import named_loss
 
 MACHINE = Machine(Path("no-programs"), can_mount=False, can_change_user=False)
-DAMAGED = "If most nodes are damaged, empty no directory, and run `kv-server recover`. If not, replace this node"
+DAMAGED = "If most nodes are damaged, don't wipe any directory, and run `kv-server recover`. If not, replace this node"
 DELTA = Path("checkpoints/r1/set-1/delta-9")
 
 
@@ -125,7 +125,7 @@ def test_a_named_loss_needs_a_cause(ledger: Ledger) -> None:
 def test_a_report_gives_up_only_what_it_names() -> None:
     assert named_loss("Shard 1 has all acknowledged writes") is None
     assert named_loss("Shard 1 has lost everything") == 0
-    assert named_loss("lost every write since; the checkpoints that go on were made from 1970-01-01T00:01:00Z to") == 50
+    assert named_loss("lost every write since; the surviving checkpoints were made from 1970-01-01T00:01:00Z to") == 50
 
 
 @pytest.mark.parametrize(

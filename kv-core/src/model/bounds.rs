@@ -18,11 +18,11 @@ impl Key {
     pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         if bytes.is_empty() {
-            return Err(Error::invalid("the key is empty; a key has 1 byte to 4 KiB"));
+            return Err(Error::invalid("the key is empty; a key must have 1 byte to 4 KiB"));
         }
         if bytes.len() > KEY_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "the key has {} bytes; a key has 1 byte to {KEY_BYTES_MAX}",
+                "the key has {} bytes; a key must have 1 byte to {KEY_BYTES_MAX}",
                 bytes.len()
             )));
         }
@@ -39,7 +39,7 @@ impl Value {
         let bytes = bytes.into();
         if bytes.len() > VALUE_BYTES_MAX {
             return Err(Error::invalid(format!(
-                "the value has {} bytes; a value has at most {VALUE_BYTES_MAX}",
+                "the value has {} bytes; a value can have at most {VALUE_BYTES_MAX}",
                 bytes.len()
             )));
         }

@@ -59,7 +59,7 @@ impl KeyRange {
     pub fn check(&self) -> Result<(), Error> {
         match self.to.as_ref().map_or(0, Bytes::len).max(self.from.len()) {
             bytes if bytes > KEY_BYTES_MAX + 1 => Err(Error::invalid(format!(
-                "a bound of the range has {bytes} bytes; a key has at most {KEY_BYTES_MAX}"
+                "a bound of the range has {bytes} bytes; a key can have at most {KEY_BYTES_MAX}"
             ))),
             _ => Ok(()),
         }

@@ -196,13 +196,13 @@ impl fmt::Display for Loss {
             Self::Closed => "it was closed",
             Self::Idle => "nobody used or renewed it for 60 s",
             Self::Age => "it was open for six hours",
-            Self::Silence => "one of its nodes is down or cut off",
+            Self::Silence => "one of its nodes is down or unreachable",
             Self::Replica => "one of its replicas has moved, or had to replace its state",
             Self::Restore => "a restore has begun",
             Self::Memory => "a node needed its memory for writes",
             Self::Disk => "a node needed its disk space for writes",
             Self::Files => "it kept too many files open on a node",
-            Self::Fairness => "its user had too many snapshots, and a new one needed its place",
+            Self::Fairness => "its user had too many snapshots, and a new one replaced it",
         };
         write!(f, "the snapshot is lost: {reason}; open a new snapshot and read from the start")
     }

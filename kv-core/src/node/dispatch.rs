@@ -382,7 +382,8 @@ impl Node {
         if self.levels.is_held(&self.replicas) || self.peers.check_level(needed, self.map()).is_err() {
             return Error::invalid(format!("{lack}; upgrade all nodes, and end any hold with `kv upgrade finish`"));
         }
-        let message = format!("{lack}; it rises when all nodes run, and a minute after the last was upgraded");
+        let message =
+            format!("{lack}; the level rises once all nodes are running, a minute after the last one was upgraded");
         Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 

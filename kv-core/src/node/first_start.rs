@@ -21,8 +21,8 @@ pub enum OpenLogError {
     Log(#[from] LogError),
     /// The data directory contains data, but its identity file is missing.
     #[error(
-        "the data directory holds {what} but its file `identity` is missing; if the file was moved away, put that very \
-         file back"
+        "the data directory holds {what} but its file `identity` is missing; if the file was moved away, put the \
+         same file back"
     )]
     WithoutIdentity {
         /// A human-readable description of the data that was found.

@@ -40,7 +40,7 @@ impl LocalShards<'_> {
         match view.map.row(shard).cloned() {
             Some(row) => {
                 let leader = row.preferred_leader();
-                Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} does not stand on this node"))
+                Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} has no replica on this node"))
                     .with(|detail| (detail.row, detail.leader) = (Some(row), leader))
             }
             // The shard may have been created by a split since this node got its shard map. Only shards created at

@@ -205,7 +205,7 @@ fn open_replicas(
 
         // Until members can change, a node has no replicas but those of the founding.
         if bootstrapped.is_none() && log.level < Level::MEMBERS {
-            let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
+            let what = format!("shard {shard} is logged as replica {replica}, which the bootstrap did not place here");
             return Err(OpenError::Corrupt { what });
         }
         let params = ReplicaInit {

@@ -294,8 +294,8 @@ impl Lane {
             return Some(request);
         }
 
-        let message =
-            "the node waits for checkpoints, and has room only for short writes; send fewer long ones at once";
+        let message = "the node is waiting for checkpoints, and has capacity only for small writes; \
+                       send fewer large ones at once";
         outputs.push(Output::Reply { request: request.id, result: Err(Error::overloaded(message, RETRY_LATER_MS)) });
         None
     }

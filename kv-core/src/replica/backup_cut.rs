@@ -185,7 +185,7 @@ impl Replica {
         let is_under_pressure = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
         let blocks_writes = is_under_pressure && cx.steady.micros_since(backup.since) >= PAUSE_UNDER_PRESSURE_MICROS;
         if cx.steady >= backup.until || blocks_writes || machine.marks.is_unconfirmed_full() {
-            return self.end_backup("the cut took too long; disks or links are slow, or writes are too many", cx);
+            return self.end_backup("the cut took too long; disks or links are slow, or there are too many writes", cx);
         }
 
         // A replica that is still writing a checkpoint would skip the backup's mark, so Prepare waits until the last
@@ -244,7 +244,7 @@ impl Replica {
     /// Ends this backup, if the replica still takes part in it.
     pub(crate) fn release_backup(&mut self, id: CutId, cx: &mut Context<'_>) {
         if self.backup.as_ref().is_some_and(|backup| backup.id == id) {
-            self.end_backup("the cut has failed, or the backup was given up", cx);
+            self.end_backup("the cut failed, or the backup was abandoned", cx);
         }
     }
 

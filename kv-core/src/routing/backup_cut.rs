@@ -186,7 +186,8 @@ impl Cut {
                 return Ok(());
             }
             let seconds = self.stalled_micros / 1_000_000;
-            let what = format!("shard {shard} waits for a checkpoint, and the nodes have ended none for {seconds} s");
+            let what =
+                format!("shard {shard} is waiting for a checkpoint, and the nodes have finished none for {seconds} s");
             return Err(Error::not_applied(ErrorKind::NoQuorum, what));
         }
         // One offer is enough. But a slower replica may be the one whose files the store has already.

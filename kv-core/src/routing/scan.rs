@@ -230,7 +230,7 @@ impl ScanMerger {
     /// # Errors
     /// `Internal` if the page can't be the answer to any.
     pub fn take(&mut self, page: Page) -> Result<(), Error> {
-        let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the scan");
+        let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not match the scan");
         let at =
             self.parts.binary_search_by_key(&page.arc.first, |part| part.arc.first).map_err(|_| unexpected_answer())?;
         let part = &mut self.parts[at];

@@ -84,5 +84,5 @@ impl ReadFetches {
 
 /// The refusal of a read that gets no fetch.
 pub(crate) fn too_many_fetches() -> Error {
-    Error::overloaded("too many reads wait for the node's disk", RETRY_SOON_MS)
+    Error::overloaded("too many reads are waiting for the node's disk", RETRY_SOON_MS)
 }

@@ -112,18 +112,19 @@ impl WritePressure {
             (DiskSpaceState::Enough, _) | (DiskSpaceState::DeletesOnly, WriteKind::Essential) => {}
             (DiskSpaceState::DeletesOnly, WriteKind::Grows) if self.disk.has_only_headroom => {
                 return Err(disk_full_error(
-                    "the node's disk is nearly full: until space is freed it takes deletes only. A restart with \
-                     `--merge-room false` gives puts the room for compaction, but deletes may then free nothing",
+                    "the node's disk is nearly full: until space is freed it accepts only deletes. A restart with \
+                     `--merge-room false` lets puts use the space reserved for compaction, but deletes may then free \
+                     nothing",
                 ));
             }
             (DiskSpaceState::DeletesOnly, WriteKind::Grows) => {
                 return Err(disk_full_error(
-                    "the node's disk is nearly full: until space is freed it takes deletes only",
+                    "the node's disk is nearly full: until space is freed it accepts only deletes",
                 ));
             }
             (DiskSpaceState::Exhausted, _) => {
                 return Err(disk_full_error(
-                    "the node's disk is full: it takes no writes and no deletes until space is freed by other means",
+                    "the node's disk is full: it accepts no writes and no deletes until space is freed by other means",
                 ));
             }
         }
@@ -134,18 +135,18 @@ impl WritePressure {
             point!(RefusedForLogFiles if self.is_log_full);
             point!(RefusedForLog if shard.is_log_full);
             point!(RefusedUnconfirmed if is_unconfirmed_full);
-            let message = "the node waits for checkpoints to free its tables and its log";
+            let message = "the node is waiting for checkpoints to free its memtables and its log";
             return Err(Error::overloaded(message, RETRY_LATER_MS));
         }
 
         if shard.is_queue_full {
-            let message =
-                "the shard's leadership is being handed over or a backup begins, and enough writes wait already";
+            let message = "the shard's leadership is being transferred or a backup is starting, \
+                           and too many writes are already waiting";
             return Err(Error::overloaded(message, RETRY_SOON_MS));
         }
         if self.must_transfer_immediately() {
             point!(RefusedForLeaving);
-            return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
+            return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is transferring its leaderships")
                 .with(|detail| detail.retry_after_ms = Some(RETRY_SOON_MS)));
         }
         Ok(())

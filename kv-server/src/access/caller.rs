@@ -102,11 +102,11 @@ impl Caller {
             Some(Credentials::Node(certificate)) => {
                 let mut maps = view.subscribe();
                 while check_member_certificate(view, certificate).is_ok() && maps.changed().await.is_ok() {}
-                "the caller's certificate names the host of no member any more"
+                "the caller's certificate no longer names the host of any member"
             }
             _ => {
                 self.until_permissions_shrink(security).await;
-                "the caller has lost rights while the call was open"
+                "the caller's rights were reduced while the call was in progress"
             }
         };
         Error::unknown(ErrorKind::NoQuorum, reason)

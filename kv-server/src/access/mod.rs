@@ -173,7 +173,7 @@ fn authorize_call(
     if users.is_locked() {
         return Err(error_to_status(&Error::not_applied(
             ErrorKind::NoQuorum,
-            "this node has lost its users, and waits for them; ask another",
+            "this node lost its user table and is waiting for a copy; try another node",
         )));
     }
 
@@ -257,7 +257,7 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
         (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
         (Credentials::Anonymous, _) => {
-            Err(unauthenticated("this port needs a certificate, and the caller has shown none"))
+            Err(unauthenticated("this port needs a certificate, and the caller presented none"))
         }
 
         (Credentials::Client(_), _) if is_for_clients => Ok(()),
@@ -272,7 +272,7 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
             )))
         }
         (Credentials::Node(_), _) if is_for_clients => {
-            Err(denied("a node's certificate has no rights at this port; use that of a user"))
+            Err(denied("a node's certificate has no rights on this port; use a user's certificate"))
         }
         (Credentials::Node(certificate), attempt) => allowed_to_node(shared, certificate, attempt),
     }

@@ -38,9 +38,10 @@ pub(super) fn allowed_to_node(
         Attempt::Call(_, path) if allowed_peers(path) == Peers::AnyNode => Ok(()),
         Attempt::Call(_, path) if allowed_peers(path) == Peers::Never => Err(unknown_call()),
         // During shutdown, the peer port stays open longer than the client port.
-        Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => {
-            Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))
-        }
+        Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => Err(error_to_status(&Error::not_applied(
+            ErrorKind::NoQuorum,
+            "the node is shutting down; try another node",
+        ))),
         Attempt::Call(..) => check_member_certificate(&shared.view, certificate),
 
         Attempt::Handshake(node) if is(node) => Ok(()),
@@ -75,6 +76,6 @@ pub(super) fn check_member_certificate(view: &ClusterView, certificate: &Certifi
         Ok(map) if map.map().nodes.iter().any(|member| certificate_matches_node(view, certificate, member.node)) => {
             Ok(())
         }
-        _ => Err(denied("the caller's certificate names the host of no member")),
+        _ => Err(denied("the caller's certificate does not name the host of any member")),
     }
 }

@@ -9,13 +9,13 @@ use crate::convert::refused_call;
 pub(super) fn unknown_user_reason(credential: &Credential) -> String {
     match credential {
         Credential::None => {
-            "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()
+            "this cluster needs a token or a user's certificate, and the caller presented neither".to_owned()
         }
         Credential::Token(_) => {
             "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned()
         }
-        Credential::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
-        Credential::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
+        Credential::Certificate(name) => format!("the certificate names {name}, who is not a user of this cluster"),
+        Credential::Forwarded(_) => "the shard's leader does not recognize the caller as a user".to_owned(),
     }
 }
 
@@ -30,7 +30,7 @@ pub(super) fn missing_permission_reason(name: &str, need: Need<'_>) -> String {
             format!("user {name} may not read all keys of this range; it must lie within one prefix of its rights")
         }
         Need::Transact(_) => {
-            format!("user {name} may not read all keys of this transaction, or not write all that it changes")
+            format!("user {name} may not read all keys of this transaction, or may not write all keys that it changes")
         }
         Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
         Need::Backup => format!("user {name} may not take backups; that needs --backup"),

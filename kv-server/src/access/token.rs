@@ -35,7 +35,7 @@ fn hash(token: &[u8]) -> TokenHash {
 fn random() -> Result<u128, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::not_applied(ErrorKind::Internal, format!("the system provides no random numbers: {error}"))
+        Error::not_applied(ErrorKind::Internal, format!("can't get random numbers from the system: {error}"))
     })?;
     Ok(u128::from_le_bytes(bytes))
 }

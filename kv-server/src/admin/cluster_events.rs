@@ -113,6 +113,6 @@ async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     if map.members.level >= Level::CLUSTER_EVENTS
         && let Err(error) = membership::apply_to_user_store(shared, UserStoreCommand::Event(event), true, false).await
     {
-        tracing::warn!(%error, what, "`kv audit` may lack an event");
+        tracing::warn!(%error, what, "`kv audit` may be missing an event");
     }
 }

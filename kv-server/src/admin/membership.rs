@@ -92,22 +92,23 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     let own = Level(request.level).max(Level::MEMBERS);
     let needed = shared.peering.level_needed();
     if own < needed {
-        let message = format!("the cluster works at level {needed}, and this node's version only at {own}; upgrade it");
+        let message =
+            format!("the cluster is at level {needed}, but this node's version supports only level {own}; upgrade it");
         return Err(Error::invalid(message));
     }
 
     let node = match execute(shared, AdminOperation::Join(request)).await {
         Ok(AdminOutcome::Joined(response)) => return Ok(*response),
         Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
-        Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
+        Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster did not assign an id to the new node")),
         // The cluster accepts no new nodes until all members are upgraded, so return a retryable error.
         Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
             return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
         }
         // The error comes from the last node that was tried, and hides the real cause.
         Err(error) if error.kind() != ErrorKind::Invalid && !is_forwarded && !reaches_meta_quorum(shared) => {
-            let message = "this member reaches no majority of the meta shard, which admits nodes; bring the other members \
-                           back with their data directories, or if those are lost for good, run `kv-server recover`";
+            let message = "this member can't reach a majority of the meta shard, which admits nodes; bring the other \
+                 members back with their data directories, or if those are permanently lost, run `kv-server recover`";
             return Err(Error::not_applied(ErrorKind::NoQuorum, message).with_outcome(error.outcome()));
         }
         Err(error) => return Err(error),
@@ -134,7 +135,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
                 users: shared.security.users.table().map(|users| users.encode().into()).unwrap_or_default(),
             })
         }
-        _ => Err(Error::unknown(ErrorKind::Timeout, "the map with the new node is not there yet; ask again")),
+        _ => Err(Error::unknown(ErrorKind::Timeout, "the shard map does not include the new node yet; try again")),
     }
 }
 
@@ -271,7 +272,9 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
         AdminOperation::ChangeNode(request) => {
             let member_state = standing_from_wire(request.standing)?;
             if !matches!(member_state, Standing::Active | Standing::Draining | Standing::Leaving) {
-                return Err(Error::invalid("a node is made active, drained or removed; the cluster does the rest"));
+                return Err(Error::invalid(
+                    "a node can only be set to active, drained or removed; the cluster sets the other states",
+                ));
             }
             ClusterCommand::SetMemberState { node: NodeId(request.node), member_state }
         }
@@ -291,7 +294,7 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
 pub(super) fn policy_change(request: &v1::ChangePolicyRequest) -> Result<PolicyChange, Error> {
     let pattern = |text: &str| {
         let pattern = text.trim().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
-        let advice = "this is no pattern of hosts; write a name or an IP address without a port, with at most one `*`";
+        let advice = "invalid host pattern; write a name or an IP address without a port, with at most one `*`";
         Authority::host(&pattern.replacen('*', "1", 1)).map_err(|_| Error::invalid(advice))?;
         if pattern.len() > ADDRESS_BYTES_MAX { Err(Error::invalid(advice)) } else { Ok(pattern) }
     };
@@ -310,10 +313,10 @@ fn parse_join_request(request: &v1::JoinRequest) -> Result<JoiningNode, Error> {
         return Err(Error::invalid(format!("an address or the zone is longer than {ADDRESS_BYTES_MAX} bytes")));
     }
     if request.peer_address.is_empty() || request.client_address.is_empty() {
-        return Err(Error::invalid("a new node must say at which addresses peers and clients reach it"));
+        return Err(Error::invalid("a new node must provide its peer and client addresses"));
     }
     if !(1..=WEIGHT_MAX).contains(&request.weight) {
-        return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", request.weight)));
+        return Err(Error::invalid(format!("the weight is {}; it must be 1 to {WEIGHT_MAX}", request.weight)));
     }
     Ok(JoiningNode {
         incarnation: Incarnation(id_from_wire(&request.incarnation, "an incarnation")?),
@@ -331,7 +334,7 @@ async fn execute_locally(shared: &Shared, command: ClusterCommand, deadline: Tim
     match shared.inbox.call(request).await? {
         Answer::ClusterChanged(outcome) => Ok(outcome),
         other => {
-            Err(Error::unknown(ErrorKind::Internal, format!("an answer that belongs to no admin operation: {other:?}")))
+            Err(Error::unknown(ErrorKind::Internal, format!("unexpected response to an admin operation: {other:?}")))
         }
     }
 }
@@ -458,12 +461,12 @@ pub(crate) async fn send_join(
 /// # Errors
 /// Fails if the response is malformed or its shard map doesn't include that node.
 pub(crate) fn parse_join_response(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
-    let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
+    let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its response is invalid: {what}"));
     let record = BootstrapRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
     let map = response.map.ok_or_else(|| unusable("it has no map"))?;
     let map = checked_map_from_wire(map).map_err(|error| unusable(error.message()))?;
     let admittance = Admittance { node: NodeId(response.node), record, map };
-    if admittance.is_for(incarnation) { Ok(admittance) } else { Err(unusable("its map lacks this node")) }
+    if admittance.is_for(incarnation) { Ok(admittance) } else { Err(unusable("its map does not include this node")) }
 }
 
 fn no_answer() -> Error {

@@ -103,7 +103,7 @@ impl LeftCluster {
             let directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => corrupt_directory_failure(&message),
                 DirectoryError::Foreign(message) if further.contains(path) => {
-                    DirectoryError::Foreign(format!("{message}. Move it out of its host to go on without it")).into()
+                    DirectoryError::Foreign(format!("{message}. Move it out of its host to continue without it")).into()
                 }
                 other => other.into(),
             })?;
@@ -112,7 +112,7 @@ impl LeftCluster {
         }
 
         let Some((_, first)) = directories.first() else {
-            return Err(Failure::new(Trouble::Configuration, "no data directory is given"));
+            return Err(Failure::new(Trouble::Configuration, "no data directory was given"));
         };
         let record = first.record.clone();
 
@@ -123,7 +123,7 @@ impl LeftCluster {
             let path = shown_path(path);
             let node = removed.node;
             let message = format!(
-                "{path} is of node {node}, which the cluster had removed; leave it out, or move it out of its host"
+                "{path} belongs to node {node}, which the cluster had removed; leave it out, or move it out of its host"
             );
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
@@ -147,7 +147,7 @@ impl LeftCluster {
             // The core treats an unreadable checkpoint as corrupt, so the recovery would discard its writes.
             if let Some(error) = directory.disks.checkpoints.read_error() {
                 let message = format!(
-                    "{error}. Nothing was changed. Remove the cause, and run this command again. If that file stays \
+                    "{error}. Nothing was changed. Fix the cause, and run this command again. If that file stays \
                      unreadable, move it out of the data directory to recover without it"
                 );
                 return Err(Failure::new(Trouble::Disk, message));
@@ -298,9 +298,9 @@ impl LeftCluster {
         for ((path, directory), left) in self.directories.iter().zip(&self.survivors) {
             directory.keep(path, &self.parts_to_keep(path, left)).map_err(|error| {
                 let message = format!(
-                    "{error}. The recovery has not begun, because it can't keep the files that it skips. Make room, or \
-                     make `set-aside` in {} a link to a directory that has room, best on the disk of the checkpoints. \
-                     Then run this command again",
+                    "{error}. The recovery has not started, because it can't keep the files that it skips. Free some \
+                     space, or make `set-aside` in {} a link to a directory with free space, ideally on the same \
+                     disk as the checkpoints. Then run this command again",
                     shown_path(path)
                 );
                 Failure { message, ..Failure::from(error) }
@@ -330,7 +330,8 @@ impl LeftCluster {
                 other => Failure::new(Trouble::Disk, other.to_string()),
             };
             let message = format!(
-                "{failure}. The recovery did not end, and no node starts from these directories: run the same command again"
+                "{failure}. The recovery did not finish, and no node can start from these directories: run the same \
+                 command again"
             );
             Failure { message, ..failure }
         })
@@ -339,7 +340,7 @@ impl LeftCluster {
 
 fn random() -> Result<u64, Failure> {
     getrandom::u64()
-        .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))
+        .map_err(|error| Failure::new(Trouble::Internal, format!("can't get random numbers from the system: {error}")))
 }
 
 /// Computes the revision bump for a recovery from the current wall-clock time.
@@ -359,11 +360,11 @@ fn check_same_cluster(
     for (other, left) in known {
         let other = shown_path(other);
         if left.record != new.record {
-            return refused(format!("{other} and {path} are of different clusters"));
+            return refused(format!("{other} and {path} belong to different clusters"));
         }
         if left.node == new.node {
             let node = new.node;
-            return refused(format!("{other} and {path} are both of node {node}; pass the one that was used last"));
+            return refused(format!("{other} and {path} both belong to node {node}; pass the one that was used last"));
         }
     }
     Ok(())
@@ -386,9 +387,9 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
 fn corrupt_directory_failure(what: &str) -> Failure {
     let what = what.trim_end_matches(". Nothing was changed");
     let message = format!(
-        "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is. \
-         If it is inside the directory of a host, move it out of there. If you have no other directory, restore a \
-         backup into a new cluster"
+        "{what}. Nothing was changed. Leave this directory out to continue without it, and keep it as it is. If it \
+         is inside the directory of a host, move it out of there. If you have no other directory, restore a backup \
+         into a new cluster"
     );
     Failure::new(Trouble::Damaged, message)
 }

@@ -98,7 +98,7 @@ fn parse_bytes(setting: Setting, text: &str) -> Result<u64, String> {
         }
         Ok(bytes) => Ok(bytes),
         Err(NotSize::OtherUnit { nearest }) => Err(advise_nearest(setting, nearest)),
-        Err(NotSize::TooGreat) => Err("`0` stands for no limit".to_owned()),
+        Err(NotSize::TooGreat) => Err("`0` means no limit".to_owned()),
         Err(why @ NotSize::Malformed) => Err(why.to_string()),
     }
 }

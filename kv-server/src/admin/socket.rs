@@ -60,7 +60,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
         return Err(Failure::new(Trouble::Configuration, UserChangeError::Name.to_string()));
     }
     let mut stream = with_socket_path(data, |path| net::UnixStream::connect(path)).map_err(|error| {
-        let advice = "the node must run with authentication on, and this command as its user";
+        let advice = "the node must be running with authentication on, and this command must run as the same OS user";
         Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", shown_path(data.join(SOCKET))))
     })?;
     let mut ask = || -> io::Result<Answer> {
@@ -69,7 +69,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
         stream.shutdown(Shutdown::Write)?;
         Ok(serde_json::from_reader(&stream)?)
     };
-    match ask().unwrap_or_else(|error| Err(format!("the node has not answered: {error}"))) {
+    match ask().unwrap_or_else(|error| Err(format!("the node did not respond: {error}"))) {
         Ok((token, unconfirmed)) => Ok((token, unconfirmed.into_iter().map(NodeId).collect())),
         Err(reason) => Err(Failure::new(Trouble::Internal, format!("{reason}; it is safe to run this again"))),
     }
@@ -80,7 +80,7 @@ pub(crate) async fn serve(shared: Arc<Shared>) {
     drop(shared.security.users.subscribe().wait_for(Option::is_some).await);
     shared.identity.until_bootstrapped().await;
     while let Err(error) = listen(&shared).await {
-        tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
+        tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` can't reach this node");
         sleep(ERROR_RETRY_DELAY).await;
     }
 }

@@ -119,11 +119,12 @@ fn describe_problem(shard: &ShardStatus) -> String {
     if shard.quarantined {
         format!("out of service: {}", shard.quarantine_reason)
     } else if shard.has_lost_state {
-        "its state is lost, and it waits for that of another replica; if none has one, stop all nodes and restore a copy \
-         with `kv-server recover`, which without a copy begins this shard empty"
+        "its state is lost, and it is waiting for a copy from another replica; if none has one, stop all nodes and \
+         restore a copy with `kv-server recover`, which without a copy starts this shard empty"
             .to_owned()
     } else if shard.disputed {
-        "replicas hold different states and no majority agrees on one; it answers nobody until one does".to_owned()
+        "replicas hold different states and no majority agrees on one; the shard serves no requests until one does"
+            .to_owned()
     } else {
         String::new()
     }

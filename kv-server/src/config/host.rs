@@ -38,7 +38,7 @@ impl BoundMember {
 pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
     host.check()?;
     if !(1..=HOST_MEMBERS_MAX).contains(&count) {
-        return Err(config_error(format!("{count} members can't work; it can be 1 to {HOST_MEMBERS_MAX}")));
+        return Err(config_error(format!("the number of members is {count}; it must be 1 to {HOST_MEMBERS_MAX}")));
     }
     let stored = stored_members(&host.data)?;
     let further: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
@@ -47,7 +47,7 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
     for number in further {
         let bound = BoundMember::new(number, extra_member_config(&members[0].config, number)?);
         members.push(bound.map_err(|failure| Failure {
-            message: format!("member {number} takes the ports {} above the first: {failure}", number - 1),
+            message: format!("member {number} uses the first member's ports plus {}: {failure}", number - 1),
             ..failure
         })?);
     }
@@ -97,7 +97,9 @@ fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
         port => Some(format!("{host}:{}", port.checked_add(by)?)),
     });
     shifted.ok_or_else(|| {
-        config_error(format!("`{address}` has no port {by} above it for a further member; give a lower one"))
+        config_error(format!(
+            "the port of `{address}` is too high to add {by} for an additional member; use a lower port"
+        ))
     })
 }
 

@@ -307,14 +307,14 @@ impl Config {
         }
 
         if self.weight == 0 || self.weight > WEIGHT_MAX {
-            return config_error(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", self.weight));
+            return config_error(format!("the weight is {}; it must be 1 to {WEIGHT_MAX}", self.weight));
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
             return config_error(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
         }
 
         if self.connections_max == 0 {
-            return config_error("0 connections can't work; it can be 1 at least".to_owned());
+            return config_error("the connection limit is 0; it must be at least 1".to_owned());
         }
         if let Some(connections) = self.http_connections_max.filter(|connections| *connections < 8) {
             return config_error(format!(
@@ -322,11 +322,11 @@ impl Config {
             ));
         }
         if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_MIN) {
-            return config_error(format!("{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_MIN} at least"));
+            return config_error(format!("the memory budget is {bytes} bytes; it must be at least {MEMORY_BYTES_MIN}"));
         }
         if (1..UNREAD_BYTES_MIN).contains(&self.unread_bytes_max) {
             return config_error(format!(
-                "{} bytes of unread answers can't work; it can be {UNREAD_BYTES_MIN} at least",
+                "the limit on unread responses is {} bytes; it must be at least {UNREAD_BYTES_MIN}",
                 self.unread_bytes_max
             ));
         }
@@ -342,15 +342,15 @@ impl Config {
 
         if settings.election_ticks > ELECTION_TICKS_MAX {
             return config_error(format!(
-                "an election of {} ticks; it can be {ELECTION_TICKS_MAX} at most, so that a cluster whose leader is \
-                 gone does not wait for hours",
+                "the election timeout is {} ticks; it must be at most {ELECTION_TICKS_MAX}, so that a cluster that \
+                 loses a leader does not wait for hours",
                 settings.election_ticks
             ));
         }
         if settings.heartbeat_ticks == 0 || settings.election_ticks / 2 < settings.heartbeat_ticks {
             return config_error(format!(
-                "an election of {} ticks and a heartbeat of {} can't work; a heartbeat takes at least one tick, an \
-                 election at least two heartbeats",
+                "an election timeout of {} ticks and a heartbeat interval of {} are invalid; the interval must be at \
+                 least one tick, and the timeout at least two heartbeats",
                 settings.election_ticks, settings.heartbeat_ticks
             ));
         }
@@ -360,16 +360,16 @@ impl Config {
         {
             if (1..MOVED_BYTES_MIN).contains(&bytes) {
                 return config_error(format!(
-                    "`{name}` is {bytes} bytes; it is {MOVED_BYTES_MIN} at least, or 0 for no limit"
+                    "`{name}` is {bytes} bytes; it must be at least {MOVED_BYTES_MIN}, or 0 for no limit"
                 ));
             }
         }
 
         if settings.checkpoint_ticks == 0 {
-            return config_error("a checkpoint after 0 ticks; it can be 1 at least".to_owned());
+            return config_error("the checkpoint interval is 0 ticks; it must be at least 1".to_owned());
         }
         if !(1_000..=10_000_000).contains(&settings.tick_micros) {
-            return config_error(format!("a tick of {} us; it can be 1 ms to 10 s", settings.tick_micros));
+            return config_error(format!("the tick is {} us; it must be 1 ms to 10 s", settings.tick_micros));
         }
         Ok(())
     }
@@ -378,7 +378,7 @@ impl Config {
         let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
         if !self.members.is_empty() {
             return config_error(
-                "`cluster` founds a new cluster and `join` joins one that exists; give only one of them",
+                "`cluster` bootstraps a new cluster and `join` joins an existing one; give only one of them",
             );
         }
         let Some(own) = &self.peer_address else {
@@ -399,13 +399,13 @@ fn check_collector(url: &str) -> Result<(), String> {
         .is_ok_and(|url| url.scheme_str() == Some("http") && url.port().is_some() && url.path() == "/")
     {
         return Err(format!(
-            "`traces` is {url:?}; it is a collector's port for gRPC, without TLS: http://127.0.0.1:4317"
+            "`traces` is {url:?}; it must be a collector's gRPC endpoint, without TLS: http://127.0.0.1:4317"
         ));
     }
     if cfg!(feature = "traces") {
         Ok(())
     } else {
-        Err("this build has no traces; build it with `--features traces`".to_owned())
+        Err("this build does not support tracing; build it with `--features traces`".to_owned())
     }
 }
 
@@ -414,10 +414,10 @@ fn check_peer_address(address: &str) -> Result<(), Failure> {
     let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
     let host = address.rsplit_once(':').filter(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
     let Some((host, port)) = host.filter(|(host, _)| !host.is_empty()) else {
-        return config_error(format!("the address for peers is `{address}`; it is HOST:PORT, such as 127.0.0.1:7204"));
+        return config_error(format!("the peer address is `{address}`; it must be HOST:PORT, such as 127.0.0.1:7204"));
     };
     if address.len() > ADDRESS_BYTES_MAX {
-        return config_error(format!("the address for peers is longer than {ADDRESS_BYTES_MAX} bytes"));
+        return config_error(format!("the peer address is longer than {ADDRESS_BYTES_MAX} bytes"));
     }
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     if ip.is_some_and(|ip| ip.is_unspecified()) {
@@ -513,14 +513,14 @@ mod tests {
         let traced = |url: &str| Config { traces: Some(url.to_owned()), ..config() };
         assert!(message(traced("localhost:4317")).contains("http://"));
         assert_eq!(traced("http://localhost:4317").check().is_ok(), cfg!(feature = "traces"));
-        assert!(message(Config { unread_bytes_max: 1_000, ..config() }).contains("1000 bytes of unread answers"));
-        assert!(message(Config { memory_bytes: Some(1_000), ..config() }).contains("1000 bytes of memory"));
+        assert!(message(Config { unread_bytes_max: 1_000, ..config() }).contains("responses is 1000 bytes"));
+        assert!(message(Config { memory_bytes: Some(1_000), ..config() }).contains("budget is 1000 bytes"));
 
         let settings = Settings { election_ticks: 2, ..Settings::default() };
-        assert!(message(Config { settings, ..config() }).contains("election of 2 ticks"));
+        assert!(message(Config { settings, ..config() }).contains("election timeout of 2 ticks"));
         for election_ticks in [ELECTION_TICKS_MAX + 1, 1_000_000, u64::MAX] {
             let settings = Settings { election_ticks, heartbeat_ticks: u64::MAX, ..Settings::default() };
-            assert!(message(Config { settings, ..config() }).contains("10000 at most"));
+            assert!(message(Config { settings, ..config() }).contains("at most 10000"));
         }
         let settings = Settings { heartbeat_ticks: u64::MAX, ..Settings::default() };
         assert!(message(Config { settings, ..config() }).contains("at least two heartbeats"));

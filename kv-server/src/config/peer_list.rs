@@ -17,7 +17,7 @@ fn initial_members(config: &Config) -> BTreeMap<NodeId, String> {
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
     let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
     if config.node != NodeId(0) || !config.members.is_empty() || !config.join.is_empty() {
-        return config_error("`peers` stands for `node`, `cluster` and `join`; leave those out");
+        return config_error("`peers` replaces `node`, `cluster` and `join`; leave those out");
     }
     if config.peer_address.is_none() {
         return config_error("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");

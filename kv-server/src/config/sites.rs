@@ -40,18 +40,18 @@ impl Sites {
             return Err(format!("{flag} needs the HTTP port; pass --http HOST:PORT, such as 127.0.0.1:7301"));
         }
         if config.ui_write && !(config.ui && config.http_data) {
-            return Err("--ui-write needs the page and the keys; pass --ui and --http-data too".to_owned());
+            return Err("--ui-write needs the web UI and the HTTP data API; pass --ui and --http-data too".to_owned());
         }
         if let Some(text) = config.http_hosts.iter().find(|text| !matches!(authority(text), Some((_, None)))) {
             return Err(format!(
-                "`{}` in `http_hosts` is not a name such as kv.example.com; it has no scheme, port or `*`",
+                "`{}` in `http_hosts` is not a name such as kv.example.com; it must have no scheme, port or `*`",
                 text.escape_debug()
             ));
         }
         if let Some(text) = config.http_origins.iter().find(|text| origin(text).is_none()) {
             return Err(format!(
-                "`{}` in `http_origins` is not an origin such as https://app.example.com or http://localhost:3000; it \
-                 has no path or `*`",
+                "`{}` in `http_origins` is not an origin such as https://app.example.com or http://localhost:3000; \
+                 it must have no path or `*`",
                 text.escape_debug()
             ));
         }

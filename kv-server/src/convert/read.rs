@@ -37,7 +37,7 @@ pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result
                 "only a scan or a listing takes the consistency snapshot; gRPC's call Snapshot reads a key of a snapshot",
             ));
         }
-        Err(_) => return Err(Error::invalid(format!("consistency {consistency} is not known"))),
+        Err(_) => return Err(Error::invalid(format!("consistency {consistency} is unknown"))),
     })
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsist
     let consistency = match (is_of_a_snapshot, scan.snapshot.as_str()) {
         (false, "") => ScanConsistency::Plain(consistency_from_wire(scan.consistency, scan.age_ms_max)?),
         // An older node would ignore the snapshot id, so clients must not be able to rely on the id alone.
-        (false, _) => return Err(Error::invalid("the id of a snapshot needs the consistency snapshot; set both")),
+        (false, _) => return Err(Error::invalid("a snapshot id requires the consistency snapshot; set both")),
         (true, _) if scan.age_ms_max != 0 => {
             return Err(Error::invalid("a snapshot takes no age_ms_max; leave it out"));
         }

@@ -17,18 +17,20 @@ use kv_proto::{
 pub(super) fn snapshot_request_from_wire(request: v1::SnapshotRequest) -> Result<SnapshotRequest, Error> {
     let v1::SnapshotRequest { id, action } = request;
     match action {
-        Some(Action::Open(_)) if !id.is_empty() => Err(Error::invalid("`open` makes a new snapshot; leave the id out")),
+        Some(Action::Open(_)) if !id.is_empty() => {
+            Err(Error::invalid("`open` creates a new snapshot; leave the id out"))
+        }
         Some(Action::Open(range)) => Ok(SnapshotRequest::Open(range_from_wire(Some(range))?, UserId::NOBODY)),
         Some(Action::Renew(true)) => Ok(SnapshotRequest::Renew(id.parse()?)),
         Some(Action::GiveWay(true)) => Ok(SnapshotRequest::GiveWay(id.parse()?, UserId::NOBODY)),
         Some(Action::Close(true)) => Ok(SnapshotRequest::Close(id.parse()?, UserId::NOBODY)),
         Some(Action::Get(key)) => Ok(SnapshotRequest::Get(id.parse()?, Key::new(key)?)),
-        Some(Action::Page(page)) if page.consistency != 0 || page.age_ms_max != 0 => {
-            Err(Error::invalid("a snapshot's page is of the snapshot's moment; leave consistency and age_ms_max out"))
-        }
+        Some(Action::Page(page)) if page.consistency != 0 || page.age_ms_max != 0 => Err(Error::invalid(
+            "a snapshot's page is read at the snapshot's point in time; leave consistency and age_ms_max out",
+        )),
         Some(Action::Page(page)) => Ok(SnapshotRequest::Page(id.parse()?, page_request_from_wire(page)?)),
         Some(Action::Renew(false) | Action::GiveWay(false) | Action::Close(false)) | None => {
-            Err(Error::invalid("the request about a snapshot has no action; set open, renew, close or get"))
+            Err(Error::invalid("the snapshot request has no action; set open, renew, close or get"))
         }
     }
 }

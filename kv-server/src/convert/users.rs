@@ -12,7 +12,7 @@ use kv_proto::v1;
 /// variable.
 pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> {
     if rights.read.iter().chain(&rights.write).any(Bytes::is_empty) {
-        return Err(Error::invalid("a prefix is empty; to allow all keys, say so with --all-keys"));
+        return Err(Error::invalid("a prefix is empty; to allow all keys, use --all-keys"));
     }
     let prefixes = |some, all| if all { vec![Bytes::new()] } else { some };
     let read = prefixes(rights.read, rights.read_all);

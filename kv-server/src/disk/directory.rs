@@ -89,7 +89,7 @@ pub(super) fn check_link(path: &Path) -> Result<(), DiskError> {
     let Some(target) = target else { return Ok(()) };
     let message = format!(
         "{} is a link to {}, which does not exist. Nothing was changed. Mount that disk, or remove the link if its \
-         files are lost for good. Then run this command again",
+         files are permanently lost. Then run this command again",
         shown_path(path),
         shown_path(target)
     );
@@ -397,15 +397,15 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
     let path = shown_path(path);
     if starts.is_recovering() {
         return Err(DirectoryError::Foreign(format!(
-            "a recovery of the cluster that has begun to change {path} did not end; run `kv-server recover` again, with \
-             all the directories that it had"
+            "a cluster recovery started to modify {path} but did not finish; run `kv-server recover` again, with the \
+             same directories"
         )));
     }
     match starts.refused_by() {
         None => Ok(()),
         // A node records its own id if it only detected the outdated copy after its peers had accepted it.
         Some(by) if by == node => Err(DirectoryError::Foreign(format!(
-            "{path} is a copy that must not be used: it lacks writes that node {node} had acknowledged. {}",
+            "{path} is a copy that must not be used: it is missing writes that node {node} had acknowledged. {}",
             accepted_copy_advice(node)
         ))),
         Some(by) => Err(DirectoryError::Foreign(format!(
@@ -432,7 +432,8 @@ pub(super) fn identity_error(path: &Path, error: IdentityError) -> DirectoryErro
             DirectoryError::Damaged(format!("{} is damaged. Nothing was changed", shown_path(file)))
         }
         IdentityError::UnknownFormat { format } => DirectoryError::UnknownFormat(format!(
-            "{} is of data format {format}, and this version knows only formats up to {DATA_FORMAT}; run the version that wrote it",
+            "{} has data format {format}, but this version supports only formats up to {DATA_FORMAT}; run the \
+             version that wrote it",
             shown_path(file)
         )),
         IdentityError::OtherNode { owner } => DirectoryError::Foreign(format!(
@@ -586,6 +587,6 @@ mod tests {
         assert!(failure.message.contains("free some space and start again"), "{failure}");
         let failure = Failure::from(DirectoryError::Damaged("identity is damaged".to_owned()));
         assert_eq!(failure.trouble, Trouble::Damaged);
-        assert!(failure.message.contains("The node stays out"), "{failure}");
+        assert!(failure.message.contains("The node can't rejoin"), "{failure}");
     }
 }

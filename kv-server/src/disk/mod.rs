@@ -61,13 +61,13 @@ fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
     let hint = match error.kind() {
         io::ErrorKind::PermissionDenied => "; the user that runs the node must be allowed to read and write there",
         io::ErrorKind::ReadOnlyFilesystem => {
-            "; the file system takes no writes: look at the system's log, the disk may fail"
+            "; the file system is read-only: check the system log, the disk may be failing"
         }
         io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
             "; something else has that name: choose another path"
         }
-        _ if is_too_many_open_files(error) => "; too many files are open: allow the process more (ulimit -n)",
-        _ if error.raw_os_error() == Some(EIO) => "; look at the system's log, the disk may fail",
+        _ if is_too_many_open_files(error) => "; too many files are open: raise the limit (ulimit -n)",
+        _ if error.raw_os_error() == Some(EIO) => "; check the system log, the disk may be failing",
         _ => "",
     };
     DiskError::new(kind, format!("could not {what} {}: {error}{hint}", shown_path(path)))
@@ -156,8 +156,8 @@ mod tests {
     fn disk_errors_say_what_to_do() {
         let said = |error: io::Error| disk_error("open", Path::new("data/1/lock"), &error).message;
         assert!(said(io::ErrorKind::PermissionDenied.into()).contains("must be allowed"));
-        assert!(said(io::ErrorKind::ReadOnlyFilesystem.into()).contains("takes no writes"));
-        assert!(said(io::Error::from_raw_os_error(EIO)).contains("the system's log"));
+        assert!(said(io::ErrorKind::ReadOnlyFilesystem.into()).contains("is read-only"));
+        assert!(said(io::Error::from_raw_os_error(EIO)).contains("the system log"));
         assert!(said(io::ErrorKind::NotFound.into()).starts_with("could not open data/1/lock: "));
     }
 }

@@ -159,7 +159,7 @@ impl NextSegment {
             return;
         }
         let State::Allocating { thread, .. } = std::mem::replace(&mut self.state, State::None) else { return };
-        let made = thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that makes it panicked")));
+        let made = thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that creates it panicked")));
         self.state = match made {
             Ok(file) => State::Ready(file),
             Err(error) => State::Failed { error: self.failure(&error), at: Instant::now() },
@@ -178,7 +178,7 @@ impl NextSegment {
     }
 
     fn failure(&self, error: &io::Error) -> DiskError {
-        self.path().error("make the next log segment", error)
+        self.path().error("create the next log segment", error)
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) const PREFIX: &str = "promises-";
 /// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
 pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
     let wait = |time| {
-        tracing::info!(?time, "the node waits until the read leases of its last start are over");
+        tracing::info!(?time, "waiting for the read leases of the previous run to expire");
         thread::sleep(time);
     };
     match wait_for_previous_promises(directory, settings.promise_micros(), wait) {

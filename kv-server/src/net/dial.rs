@@ -64,7 +64,7 @@ impl Dialer {
                 (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
                     let tries_plain = mode == TlsMode::Accept;
                     if let Some(unsaid) = self.failures.check() {
-                        tracing::warn!(peer, %reason, tries_plain, unsaid, "TLS to a peer has failed");
+                        tracing::warn!(peer, %reason, tries_plain, unsaid, "TLS connection to a peer failed");
                     }
                     if !tries_plain {
                         return Err(reason);

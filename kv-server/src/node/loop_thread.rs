@@ -83,7 +83,7 @@ fn run(start: LoopStart, node: Option<OpenedNode>) {
     let _span = shared.identity.span().entered();
     match catch_unwind(AssertUnwindSafe(|| run_loop(parts, node, environment))) {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
+        Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the event loop can't run: {error}")),
         Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
     }
     on_exit();

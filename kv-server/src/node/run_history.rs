@@ -39,7 +39,7 @@ impl Run {
     /// The cause of the restart that has followed this run.
     fn cause(&self) -> (Cause, String) {
         match self.ending.strip_prefix(FAILED) {
-            Some(message) => (Cause::Failed, format!("it ended with an error: {message}")),
+            Some(message) => (Cause::Failed, format!("it exited with an error: {message}")),
             None if self.ending == STOPPED => (Cause::Stopped, "it was told to stop".to_owned()),
             None => (Cause::Killed, "it was killed, or its machine went down".to_owned()),
         }

@@ -97,11 +97,11 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
     let [peers_open, clients_open, http_data_open] =
         [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
 
-    shared.spawn("the port for peers", |shared| async move {
+    shared.spawn("the peer port", |shared| async move {
         grpc::serve_peers(peers, shared).await;
         drop(peers_open);
     });
-    shared.spawn("the port for clients", |shared| async move {
+    shared.spawn("the client port", |shared| async move {
         grpc::serve_clients(clients, shared).await;
         drop(clients_open);
     });
@@ -111,7 +111,7 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
         if config.http_connections_max.is_some_and(|wanted| wanted > listener.connections_max()) {
             tracing::warn!(
                 connections = listener.connections_max(),
-                "the limit of open files allows fewer connections than --http-connections-max; raise it (ulimit -n), or \
+                "the open file limit allows fewer connections than --http-connections-max; raise it (ulimit -n), or \
                  lower --connections-max"
             );
         }
@@ -123,25 +123,25 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
 /// Starts the tasks that run as long as the node. `own` is the request with which it would join its cluster.
 fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     if let Some(tls) = shared.security.tls.clone() {
-        shared.spawn("the monitor of certificates", |shared| async move { tls.watch_files(&shared.metrics).await });
+        shared.spawn("the certificate monitor", |shared| async move { tls.watch_files(&shared.metrics).await });
     }
     let minute =
         Duration::from_micros(config.settings.tick_micros.saturating_mul(config.settings.silence_ticks.max(1)));
-    shared.spawn("the monitor of rates", vitals::sample_rates);
-    shared.spawn("the monitor of growth", |shared| vitals::sample_sizes(shared, minute));
-    shared.spawn("the audit of events", cluster_events::record);
-    shared.spawn("the copy of the users on the disk", |shared| async move {
+    shared.spawn("the rate monitor", vitals::sample_rates);
+    shared.spawn("the data growth monitor", |shared| vitals::sample_sizes(shared, minute));
+    shared.spawn("the cluster event auditor", cluster_events::record);
+    shared.spawn("the task that persists the user table", |shared| async move {
         shared.security.users.persist_changes(&shared.identity, &shared.stop).await;
     });
-    shared.spawn("the socket for a new administrator", socket::serve);
-    shared.spawn("the monitor of disk space", |shared| async move {
+    shared.spawn("the new-administrator socket", socket::serve);
+    shared.spawn("the disk space monitor", |shared| async move {
         disk_space::watch_disk(shared.guard.root(), &shared.inbox, &shared.metrics, &shared.faults).await;
     });
-    shared.spawn("the guard of the small files", |shared| shared.files.clone().check_periodically());
-    shared.spawn("the copy of the map on the disk", |shared| async move {
+    shared.spawn("the metadata file guard", |shared| shared.files.clone().check_periodically());
+    shared.spawn("the task that persists the shard map", |shared| async move {
         shared.view.persist_changes(&shared.identity, &shared.stop).await;
     });
-    shared.spawn("the copy of the limits on the disk", |shared| {
+    shared.spawn("the task that persists the limits", |shared| {
         RunLimits::persist_changes(shared.limits.subscribe(), shared.files.clone())
     });
     shared.spawn("the search for lost peers", |shared| {
@@ -178,9 +178,9 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     }
 
     if shared.identity.cluster().is_some() {
-        tracing::info!("the node hands its leaderships over and stops");
+        tracing::info!("transferring leaderships and shutting down");
     } else {
-        tracing::info!("the node stops; its cluster is not founded yet, or has not admitted it");
+        tracing::info!("the node is shutting down; its cluster is not bootstrapped yet, or has not admitted it");
     }
 
     // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
@@ -189,7 +189,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
     shared.inbox.transfer_leadership();
     if timeout(LEADER_TRANSFER_TIMEOUT, shared.lifecycle.until_idle()).await.is_err() {
-        tracing::warn!("not all leaderships could be handed over in time");
+        tracing::warn!("not all leaderships could be transferred in time");
     }
 
     // Tells clients to send further requests to other nodes.
@@ -203,7 +203,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         }
     };
     if timeout(DRAIN_TIMEOUT, calls_ended).await.is_err() {
-        tracing::warn!("calls that did not end in time are aborted");
+        tracing::warn!("aborting calls that did not finish in time");
     }
 
     // Answers that are still queued leave before their streams close. The connections of peers go last, since open

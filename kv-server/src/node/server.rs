@@ -399,7 +399,7 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
 /// cluster, as that build would.
 fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
     if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
-        let message = format!("{} is of data format {DATA_FORMAT}", shown_path(directory.path()));
+        let message = format!("{} has data format {DATA_FORMAT}", shown_path(directory.path()));
         return Err(DirectoryError::UnknownFormat(message).into());
     }
     Ok(())
@@ -433,8 +433,9 @@ fn open_failure(error: OpenError) -> Failure {
 
 fn random<const N: usize>() -> Result<[u8; N], Failure> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))?;
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Failure::new(Trouble::Internal, format!("can't get random numbers from the system: {error}"))
+    })?;
     Ok(bytes)
 }
 

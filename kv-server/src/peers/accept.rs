@@ -80,10 +80,10 @@ impl PeerService {
             Ok(Err(status)) if !is_refusal(&status) => return Err(status),
             Ok(other) => {
                 self.shared.metrics.peer_refused(v1::RefusalReason::Protocol.as_str_name());
-                let nothing = Status::invalid_argument("a connection between nodes must begin with a greeting");
+                let nothing = Status::invalid_argument("a connection between nodes must begin with a handshake");
                 return Err(other.err().unwrap_or(nothing));
             }
-            Err(_) => return Err(Status::deadline_exceeded("no greeting arrived in time")),
+            Err(_) => return Err(Status::deadline_exceeded("the handshake did not arrive in time")),
         };
 
         let (answers, outgoing) = mpsc::channel(1);

@@ -263,7 +263,11 @@ impl LaneTask {
             }
             Err(reason) => {
                 if self.lane == Lane::Main {
-                    tracing::info!(peer = %self.to, reason, "the peer is not reached by frames; gRPC stays");
+                    tracing::info!(
+                        peer = %self.to,
+                        reason,
+                        "can't connect to the peer with the framed protocol; staying on gRPC"
+                    );
                 }
                 by_grpc
             }
@@ -272,9 +276,12 @@ impl LaneTask {
 
     fn count_broken_connection(&self, reason: &str) {
         let (cause, text) = if reason == KEEPALIVE_TIMED_OUT {
-            (Cause::ConnectionSilent, format!("a connection to node {} fell silent", self.to))
+            (Cause::ConnectionSilent, format!("a connection to node {} became unresponsive", self.to))
         } else {
-            (Cause::ConnectionClosed, format!("a connection to node {} ended while that node ran ({reason})", self.to))
+            (
+                Cause::ConnectionClosed,
+                format!("a connection to node {} closed while that node was running ({reason})", self.to),
+            )
         };
         self.shared.vitals.disruptions.record(cause, text, clock::now());
     }
@@ -296,7 +303,7 @@ impl LaneTask {
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
             Some(Content::Refusal(refusal)) => Err(self.refusals.on_refused(&self.shared, self.to, refusal)),
-            _ => Err("the peer sent no greeting".to_owned()),
+            _ => Err("the peer sent no handshake".to_owned()),
         }
     }
 
@@ -349,10 +356,12 @@ impl LaneTask {
             reason = link.send(envelopes) => return DisconnectReason::Lost(reason),
             () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LARGE_PACKETS_LOST.to_owned()),
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
-            () = is_over => "the peer was started again".to_owned(),
+            () = is_over => "the peer restarted".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old_reason(level),
             // A handshake without a cluster id is only valid during bootstrap.
-            () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => "the cluster is founded".to_owned(),
+            () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => {
+                "the cluster is bootstrapped".to_owned()
+            }
         };
         DisconnectReason::Closed(reason)
     }

@@ -40,7 +40,7 @@ impl Link {
         let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
         envelopes
             .try_send(hello_envelope(hello()))
-            .map_err(|_| "the connection has no room for a greeting".to_owned())?;
+            .map_err(|_| "the connection has no buffer space for the handshake".to_owned())?;
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -82,7 +82,7 @@ impl Link {
             }
         };
         match heard {
-            Ok(Some(_)) => "the peer sent a message on a connection that it only reads".to_owned(),
+            Ok(Some(_)) => "the peer sent a message on a connection that is receive-only for it".to_owned(),
             Ok(None) => "the connection was closed".to_owned(),
             Err(status) => reason(status),
         }
@@ -96,7 +96,7 @@ fn hello_envelope(hello: v1::PeerHello) -> v1::Envelope {
 fn reason(status: Status) -> String {
     match status.code() {
         // Every version serves this call on its peer port.
-        Code::Unimplemented => "this is no node's port for peers; is it the one for clients or HTTP?".to_owned(),
+        Code::Unimplemented => "this is not a node's peer port; is it the client or HTTP port?".to_owned(),
         _ => status.message().to_owned(),
     }
 }

@@ -81,7 +81,7 @@ impl Peers {
     /// Starts connecting to all other configured members, and spawns the related background tasks. Must be called
     /// within the event loop's runtime.
     pub(crate) fn start(shared: &Arc<Shared>) -> Self {
-        shared.spawn("the count of its starts", |shared| async move {
+        shared.spawn("the start counter", |shared| async move {
             shared.peering.starts.increment_periodically(&shared.stop).await;
         });
         shared.spawn("the search for moved peers", search::find_moved_peers);
@@ -182,7 +182,7 @@ impl Peers {
         if let Some(unsaid) = self.fallback_warnings.check() {
             tracing::warn!(
                 peer = %to, lane = ?own, unsaid,
-                "a connection for long messages is not made in time; check the MTU, and limits of connections"
+                "a connection for large messages was not established in time; check the MTU and any connection limits"
             );
         }
         // Snapshots never fall back, because they would delay heartbeats for too long.

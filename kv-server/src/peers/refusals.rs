@@ -81,7 +81,7 @@ impl HandshakeRefusals {
             // After a restart, a peer needs a few seconds to detect that the previous process is gone, unless it saw
             // the connection close.
             None if kind == RefusalKind::StillRuns => {
-                return "it waits until this node's last process no longer answers".to_owned();
+                return "it is waiting for this node's previous process to stop responding".to_owned();
             }
             // The address may now belong to another member. Treat the peer as unreachable.
             None if refusal.reason() == v1::RefusalReason::WrongNode => {}

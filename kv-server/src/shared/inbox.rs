@@ -133,7 +133,7 @@ impl Inbox {
         }
         answered
             .await
-            .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
+            .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it responded")))
     }
 
     /// Requests a status report from the event loop.
@@ -224,10 +224,7 @@ impl Inbox {
 
     /// Returns the error for a request that is rejected because the queue is full.
     pub(crate) fn overloaded(&self) -> Error {
-        self.for_caller(Error::overloaded(
-            "the node has too many requests waiting; ask again a little later",
-            RETRY_MILLIS,
-        ))
+        self.for_caller(Error::overloaded("the node has too many requests waiting; retry shortly", RETRY_MILLIS))
     }
 
     /// Returns the error for a request that expired in the queue. `had_micros` is the time that was left until its

@@ -80,7 +80,7 @@ impl Lifecycle {
     pub(crate) fn set_unready(&self, reason: Option<String>) {
         self.is_exempt_from_readiness.fetch_and(reason.is_some(), Ordering::Relaxed);
         let stops = self.is_stop_announced.load(Ordering::Relaxed) || self.stop.ending().is_some();
-        let reason = if stops { Some("the node stops".to_owned()) } else { reason };
+        let reason = if stops { Some("the node is shutting down".to_owned()) } else { reason };
         self.unready.send_if_modified(|current| {
             let changed = *current != reason;
             *current = reason;

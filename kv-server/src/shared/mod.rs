@@ -130,7 +130,7 @@ impl Shared {
             (NodeId(0), reason) => Some(format!("a new member: {reason}")),
             (member, reason) => Some(format!("member {member}: {reason}")),
         };
-        let starts = || (!self.host.has_started()).then(|| "further members are starting".to_owned());
+        let starts = || (!self.host.has_started()).then(|| "additional members are starting".to_owned());
         self.lifecycle.unready().or_else(starts).or_else(|| self.extra_members().find_map(of_further))
     }
 

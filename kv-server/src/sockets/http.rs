@@ -17,10 +17,10 @@ const READ_BYTES: usize = 1024;
 /// How long to wait for the client to close its side of the connection after a response.
 const LINGER: Duration = Duration::from_secs(1);
 
-const MALFORMED: Refusal = Refusal(StatusCode::BAD_REQUEST, "this is no HTTP request; check ws:// against wss://");
+const MALFORMED: Refusal = Refusal(StatusCode::BAD_REQUEST, "this is not an HTTP request; check ws:// against wss://");
 const TOO_LARGE: Refusal = Refusal(
     StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-    "a request has at most 16 KiB and 128 headers; send fewer cookies",
+    "a request is limited to 16 KiB and 128 headers; send fewer cookies",
 );
 
 /// The HTTP status code and message with which a request is rejected.

@@ -51,7 +51,7 @@ impl Listener {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if self.log_limit.check().is_some() {
-                        tracing::warn!(%error, "connections can't be accepted; check the limit of open files");
+                        tracing::warn!(%error, "can't accept connections; check the open file limit");
                     }
                     sleep(ACCEPT_BACKOFF).await;
                 }

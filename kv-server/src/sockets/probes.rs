@@ -21,7 +21,7 @@ use crate::telemetry::metrics::process::{Sample, text_with};
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-const NOT_READY: &str = "the server drains, or can't follow the cluster's tickets; see its log";
+const NOT_READY: &str = "the server is draining, or can't watch the cluster's tickets; see its log";
 
 /// Answers one request on each connection.
 pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
@@ -66,19 +66,23 @@ fn samples(service: &Service) -> Vec<Sample> {
     let mut samples = vec![
         ("kv_sockets_ready", "1 while the server is ready.", f64::from(service.is_ready())),
         ("kv_sockets_open", "Open sockets.", now.sockets as f64),
-        ("kv_sockets_anonymous", "Sockets that have shown no ticket yet.", now.anonymous_sockets as f64),
-        ("kv_sockets_blocked", "Sockets whose clients don't take their frames.", now.blocked_sockets as f64),
+        ("kv_sockets_anonymous", "Sockets that have not presented a ticket yet.", now.anonymous_sockets as f64),
+        ("kv_sockets_blocked", "Sockets whose clients are not reading their frames.", now.blocked_sockets as f64),
         ("kv_sockets_streams", "Open subscriptions and watches.", now.streams as f64),
-        ("kv_sockets_unshared_streams", "Streams that read the cluster by themselves.", now.unshared_streams as f64),
+        (
+            "kv_sockets_unshared_streams",
+            "Streams that read from the cluster directly, without a shared feed.",
+            now.unshared_streams as f64,
+        ),
         ("kv_sockets_feeds", "Rooms that the server follows.", now.feeds as f64),
-        ("kv_sockets_memory_bytes", "The used part of the memory budget.", now.memory_bytes as f64),
+        ("kv_sockets_memory_bytes", "Used part of the memory budget.", now.memory_bytes as f64),
         ("kv_sockets_accepted_total", "Admitted connections.", now.accepted as f64),
         ("kv_sockets_calls_total", "Calls after hello.", now.calls as f64),
         ("kv_sockets_events_total", "Events sent to sockets.", now.events as f64),
         ("kv_sockets_catch_ups_total", "Batches read for sockets outside a room's buffer.", now.catch_ups as f64),
         (
             "kv_sockets_refusals_total",
-            "Refused connections and calls, and sockets that were cut off.",
+            "Refused connections and calls, and sockets that were disconnected.",
             now.refusals as f64,
         ),
     ];

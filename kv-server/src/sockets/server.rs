@@ -92,7 +92,7 @@ impl SocketServer {
         let tls =
             settings.tls.map(|(certificate, key)| SiteTls::open(certificate, key)).transpose().map_err(mistake)?;
         if settings.drain > DRAIN_MAX {
-            return Err(mistake("--drain can be 1h at most".to_owned()));
+            return Err(mistake("--drain must be at most 1h".to_owned()));
         }
 
         let may_be_public = settings.insecure || tls.is_some();
@@ -150,7 +150,7 @@ impl SocketServer {
         let accepting = spawn_local(stop.run_until_cancelled_owned(accept_all(self.sockets, service.clone())));
         accepting.await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
 
-        tracing::info!("the server takes no more sockets, and drains the open ones");
+        tracing::info!("no longer accepting sockets; draining the open ones");
         service.drain(self.drain).await;
         Ok(())
     }
@@ -167,7 +167,7 @@ fn within_file_limit(mut limits: Limits) -> Limits {
     let files = open_files_max();
     let sockets = usize::try_from(files.saturating_sub(RESERVED_FILES)).unwrap_or(usize::MAX).max(1);
     if sockets < limits.sockets {
-        tracing::warn!(files, sockets, "the limit of open files lowers --sockets; raise it (ulimit -n)");
+        tracing::warn!(files, sockets, "the open file limit lowers --sockets; raise it (ulimit -n)");
         limits.sockets = sockets;
     }
     limits
@@ -186,7 +186,8 @@ async fn report_start(client: Client, service: Service, started: CancellationTok
     {
         tracing::warn!(
             cluster_level = level.0,
-            "publishing needs a cluster at level 4; a new one gets there by itself, else see `kv node list`"
+            "publishing needs a cluster at level 4; a new cluster reaches it automatically, otherwise see `kv node \
+             list`"
         );
     }
 }

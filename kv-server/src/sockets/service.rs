@@ -104,7 +104,7 @@ impl Service {
         let io = self.encrypt(io).await.inspect_err(|error| {
             // Other kinds mean that the caller is gone, as after a load balancer's check.
             if error.kind() == io::ErrorKind::InvalidData {
-                log(&format!("the TLS handshake has failed: {error}"));
+                log(&format!("the TLS handshake failed: {error}"));
             }
         })?;
         upgrade(io, &self.origins, &log).await

@@ -85,7 +85,7 @@ fn accept(request: &Request, origins: &Origins) -> Result<String, Refusal> {
         return Err(Refusal(StatusCode::UPGRADE_REQUIRED, "use version 13 of WebSocket"));
     }
     if !request.is_http_1_1 || request.values("host").len() != 1 {
-        return Err(Refusal(StatusCode::BAD_REQUEST, "use HTTP/1.1, with one header Host"));
+        return Err(Refusal(StatusCode::BAD_REQUEST, "use HTTP/1.1, with one Host header"));
     }
     let key = match request.values("sec-websocket-key")[..] {
         [key] if STANDARD.decode(key).is_ok_and(|bytes| bytes.len() == KEY_BYTES) => key,

@@ -82,10 +82,9 @@ impl Failure {
 }
 
 /// Advice for a node whose data is damaged.
-const CORRUPTION_ADVICE: &str = "Keep the directory as it is, and check the disk. The node stays out, and an older copy of the \
-                         directory must never be started, since it has forgotten what the node acknowledged. \
-                         If most nodes are damaged, empty no directory, and run `kv-server recover`. If not, replace \
-                         this node";
+const CORRUPTION_ADVICE: &str = "Keep the directory as it is, and check the disk. The node can't rejoin, and an \
+     older copy of the directory must never be started, since it is missing writes that the node acknowledged. If \
+     most nodes are damaged, don't wipe any directory, and run `kv-server recover`. If not, replace this node";
 
 impl From<LogError> for Failure {
     fn from(error: LogError) -> Self {
@@ -120,7 +119,7 @@ impl From<DiskError> for Failure {
 
 /// The error with which a node that stops ends scans and watches, and refuses requests for which it has no room.
 pub(crate) fn stopping() -> Error {
-    Error::not_applied(ErrorKind::NoQuorum, "the node stops; go on at another")
+    Error::not_applied(ErrorKind::NoQuorum, "the node is shutting down; continue on another node")
 }
 
 /// How a node is to end, or has ended.
@@ -169,7 +168,7 @@ impl StopSignal {
     /// The same, with an existing [`Failure`].
     pub(crate) fn fail_with(&self, failure: Failure) {
         if !self.is_abrupt() {
-            tracing::error!(error = %failure, "the node stops");
+            tracing::error!(error = %failure, "the node is shutting down");
         }
         self.request(Ending::Failed(failure));
     }
@@ -177,7 +176,7 @@ impl StopSignal {
     /// Ends a node that was removed from its cluster. An operator has asked for that, so the log has no error.
     pub(crate) fn retire(&self, failure: Failure) {
         if !self.is_abrupt() {
-            tracing::info!("this node was removed from the cluster, and stops");
+            tracing::info!("this node was removed from the cluster, and is shutting down");
         }
         self.is_retired.store(true, Ordering::Release);
         self.request(Ending::Failed(failure));
@@ -240,7 +239,7 @@ mod tests {
         ];
         for failure in ways {
             assert_eq!(failure.trouble, Trouble::Damaged);
-            assert!(failure.message.contains("The node stays out"), "{failure}");
+            assert!(failure.message.contains("The node can't rejoin"), "{failure}");
         }
     }
 

@@ -87,7 +87,7 @@ impl Traces {
         let provider = self.provider.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await
         {
-            tracing::warn!(%error, "the last spans have not reached the collector");
+            tracing::warn!(%error, "the last spans did not reach the collector");
         }
     }
 }

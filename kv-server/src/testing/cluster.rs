@@ -193,7 +193,7 @@ impl TestCluster {
                 slot.reserved = [peer, client].into_iter().chain(http).filter_map(reserve).collect();
                 Ok(())
             }
-            None => Err(Failure::new(Trouble::Configuration, format!("node {node} does not run"))),
+            None => Err(Failure::new(Trouble::Configuration, format!("node {node} is not running"))),
         }
     }
 

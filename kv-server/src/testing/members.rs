@@ -48,7 +48,7 @@ impl TestCluster {
         let running = self.nodes.values().filter(|slot| slot.server.is_some());
         let join: Vec<_> = running.map(|slot| slot.addresses.peer.to_string()).collect();
         let Some(first) = self.nodes.values().next().filter(|_| !join.is_empty()) else {
-            return Err(Failure::new(Trouble::Configuration, "no node runs that a new one could ask"));
+            return Err(Failure::new(Trouble::Configuration, "no node is running for a new one to join"));
         };
 
         let peer = listener::bind("peers", LOOPBACK, false)?;
@@ -149,7 +149,7 @@ impl TestCluster {
             let others = self.nodes.iter().filter(|(id, _)| **id != NodeId(node));
             let mut running = others.chain(self.nodes.iter()).filter_map(|(_, slot)| slot.server.as_ref());
             let Some(server) = running.next() else {
-                return Err(Failure::new(Trouble::Configuration, "no node runs that could take the operation"));
+                return Err(Failure::new(Trouble::Configuration, "no node is running to handle the operation"));
             };
             match membership::change(server.shared(), AdminOperation::ChangeNode(request)).await {
                 Ok(()) => return Ok(()),
@@ -193,7 +193,7 @@ fn remaining_replicas(map: &CheckedMap, node: NodeId) -> Option<String> {
     let shards: Vec<_> = shards.filter(has_node).map(|shard| shard.to_string()).collect();
     let is_deleting = map.map().members.removed.values().any(|at| *at == node);
     match &shards[..] {
-        [] if is_deleting => Some(format!("node {node} deletes the replicas that it had")),
+        [] if is_deleting => Some(format!("node {node} is deleting its former replicas")),
         [] => None,
         [shard] => Some(format!("node {node} still has a replica of shard {shard}")),
         shards => Some(format!("node {node} still has replicas of shards {}", shards.join(", "))),

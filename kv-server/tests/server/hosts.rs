@@ -114,7 +114,7 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
     .await;
     let further = host.members().last().unwrap();
     further.announce_shutdown();
-    assert!(http_get_at(http, "/ready").await.contains("member 2: the node stops"));
+    assert!(http_get_at(http, "/ready").await.contains("member 2: the node is shutting down"));
     further.kill();
     assert_eq!(host.ended().await, Ending::Kill);
 

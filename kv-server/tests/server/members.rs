@@ -103,7 +103,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     let refused = admin(&cluster, 1).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
-    assert!(refused.message().contains("nodes 3 are silent, or run an older version"), "{refused}");
+    assert!(refused.message().contains("nodes 3 are unresponsive, or run an older version"), "{refused}");
     let unknown = admin(&cluster, 3).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
     assert_eq!(unknown.code(), Code::Unimplemented, "{unknown}");
     // The joining node waits, and reports which node it is waiting for.
@@ -111,7 +111,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     tokio::select! {
         joined = cluster.join_with(|_| {}, |waits| drop(reason.send(waits.to_owned()))) => panic!("{joined:?}"),
         () = async {
-            while !reasons.recv().await.unwrap().contains("nodes 3 are silent, or run an older version") {}
+            while !reasons.recv().await.unwrap().contains("nodes 3 are unresponsive, or run an older version") {}
         } => {}
     }
     assert_eq!(map(&cluster, 1).await.level, Level::FIRST.0);

@@ -83,7 +83,7 @@ async fn a_missing_delta_is_named_and_the_later_one_outlasts_the_next_start() {
     let report = recover(&[&data], FROM_CHECKPOINTS);
     says(&report, 0, &[name(&missing), "which is missing", name(&later), "from 1970-01-02", "set-aside/recovery-2"]);
 
-    says(&follow(&report), 0, &["The cluster goes on"]);
+    says(&follow(&report), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 1);
     assert!(contents.iter().all(|content| is_set_aside(&data, content)));
 }
@@ -134,7 +134,7 @@ async fn a_log_that_links_to_nowhere_is_refused_until_the_link_is_removed() {
     }
 
     fs::remove_file(data.join("log")).unwrap();
-    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["The cluster goes on"]);
+    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
@@ -159,7 +159,7 @@ async fn a_checkpoint_that_cannot_be_read_is_not_skipped_as_corrupt() {
 
     fs::remove_dir_all(&newest).unwrap();
     fs::rename(&saved, &newest).unwrap();
-    says(&follow(&recover(&[&data], &[])), 0, &["The cluster goes on"]);
+    says(&follow(&recover(&[&data], &[])), 0, &["The cluster continues"]);
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
@@ -197,10 +197,10 @@ async fn root_leaves_its_new_files_to_the_user_of_the_node() {
 
     // Make the recovery fail midway: it reads this file only after it has created others.
     fs::create_dir(data.join("users")).unwrap();
-    says(&follow(&report), 6, &["did not end"]);
+    says(&follow(&report), 6, &["did not finish"]);
     assert_eq!(owned_by_root(&data), foreign);
 
     fs::remove_dir(data.join("users")).unwrap();
-    says(&follow(&report), 0, &["The cluster goes on"]);
+    says(&follow(&report), 0, &["The cluster continues"]);
     assert_eq!(owned_by_root(&data), foreign);
 }

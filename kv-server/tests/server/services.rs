@@ -305,7 +305,7 @@ async fn a_member_with_another_configuration_fails_with_a_configuration_error() 
     let ending = timeout(PATIENCE, second.ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Configuration, 2), "{failure}");
-    assert!(failure.message.contains("start both alike"), "{failure}");
+    assert!(failure.message.contains("start both with the same values"), "{failure}");
 }
 
 #[tokio::test]

@@ -111,7 +111,7 @@ async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
     cluster.nodes().for_each(|node| cluster.server(node).unwrap().shutdown());
     for node in 1..=3 {
         let server = cluster.server(node).unwrap();
-        assert_eq!(server.unready().as_deref(), Some("the node stops"));
+        assert_eq!(server.unready().as_deref(), Some("the node is shutting down"));
         assert_eq!(server.ended().await, Ending::Shutdown);
     }
     for node in 1..=3 {
@@ -153,7 +153,7 @@ async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
         while tokio::net::TcpStream::connect(address.client).await.is_ok() {
             sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(server.unready().as_deref(), Some("the node stops"));
+        assert_eq!(server.unready().as_deref(), Some("the node is shutting down"));
         // The in-flight call must not be aborted during this time.
         sleep(Duration::from_millis(500)).await;
         others.iter().for_each(|node| cluster.faults(*node).unwrap().resume_log());

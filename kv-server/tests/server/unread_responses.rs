@@ -83,7 +83,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
         }
     };
     // The outcome of this stream's operations is unknown.
-    assert_eq!((end.code(), end.message()), (Code::Unknown, "the client does not read its answers"));
+    assert_eq!((end.code(), end.message()), (Code::Unknown, "the client is not reading its responses"));
     assert!(answers < 8, "{answers} answers were kept");
     until_metric(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
 }

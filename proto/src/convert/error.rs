@@ -51,7 +51,7 @@ pub fn error_from_wire(detail: v1::ErrorDetail) -> Error {
 pub fn unexpected_answer() -> Error {
     Error::not_applied(
         ErrorKind::Internal,
-        "a node's answer does not fit the request; the nodes may run different versions",
+        "a node's response does not match the request; the nodes may run different versions",
     )
 }
 

@@ -163,7 +163,7 @@ pub fn standing_from_wire(standing: i32) -> Result<Standing, Error> {
         Ok(v1::Standing::Leaving) => Standing::Leaving,
         Ok(v1::Standing::Removed) => Standing::Removed,
         Ok(v1::Standing::Filling) => Standing::Filling,
-        Err(_) => return Err(Error::invalid("a standing that this version does not know")),
+        Err(_) => return Err(Error::invalid("a member state that this version does not know")),
     })
 }
 

@@ -17,7 +17,10 @@ use crate::v1::{self, topic_command::Action};
 pub fn message_to_value(message: &v1::TopicMessage) -> Result<Value, Error> {
     Value::new(message.encode_to_vec()).map_err(|_| {
         let bytes = message.encoded_len();
-        Error::invalid(format!("the message has {bytes} bytes with its key and time, and 1 MiB is the most; store it as a blob, and publish its name"))
+        Error::invalid(format!(
+            "the message has {bytes} bytes with its key and time, but the limit is 1 MiB; store \
+             it as a blob, and publish its name"
+        ))
     })
 }
 
@@ -171,7 +174,9 @@ fn failure_to_wire(deliveries: &[(u64, u64)], failure: &Failure) -> v1::TopicFai
 fn slot_from_wire(partition: &Partition, key: &[u8]) -> Result<Slot, Error> {
     match Partition::of_key(key) {
         Some((home, KeyKind::Slot(slot))) if home == *partition => Ok(slot),
-        _ => Err(Error::invalid("a key to cancel is no timer of this partition, and no entry of its return queues")),
+        _ => Err(Error::invalid(
+            "a key to cancel is neither a timer of this partition nor an entry of its return queues",
+        )),
     }
 }
 

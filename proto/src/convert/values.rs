@@ -20,7 +20,7 @@ pub fn id_to_wire(id: u128) -> Bytes {
 pub fn id_from_wire(bytes: &[u8], what: &str) -> Result<u128, Error> {
     match <[u8; 16]>::try_from(bytes) {
         Ok(bytes) => Ok(u128::from_be_bytes(bytes)),
-        Err(_) => Err(Error::invalid(format!("{what} has {} bytes; it has 16", bytes.len()))),
+        Err(_) => Err(Error::invalid(format!("{what} has {} bytes; it must have 16", bytes.len()))),
     }
 }
 
@@ -69,7 +69,9 @@ pub fn durability_from_wire(durability: i32) -> Result<Option<Durability>, Error
         Ok(v1::Durability::Unspecified) => Ok(None),
         Ok(v1::Durability::Sync) => Ok(Some(Durability::Sync)),
         Ok(v1::Durability::Async) => Ok(Some(Durability::Async)),
-        Err(_) => Err(Error::invalid(format!("durability {durability} is not known; it is 0, 1 (sync) or 2 (async)"))),
+        Err(_) => {
+            Err(Error::invalid(format!("durability {durability} is unknown; it must be 0, 1 (sync) or 2 (async)")))
+        }
     }
 }
 

@@ -144,7 +144,7 @@ pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Res
         };
         match read_end(files, directory, &name) {
             Ok(end) if (end.footer.kind(), end.footer.index()) == meant => ends.push(end),
-            Ok(_) => content.corrupt.push(CorruptFile(format!("{directory}/{name} holds another file"))),
+            Ok(_) => content.corrupt.push(CorruptFile(format!("{directory}/{name} is not the expected file"))),
             Err(damaged) => content.corrupt.push(damaged),
         }
         content.names.push(name);

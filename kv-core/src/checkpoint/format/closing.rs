@@ -115,7 +115,7 @@ impl ClosingFile {
             // writer computed.
             let found = &reader.end().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
-                return Err(CorruptFile(format!("{path} is another file")));
+                return Err(CorruptFile(format!("{path} is not the expected file")));
             }
             self.reader = Some(Box::new(reader));
         }

@@ -67,7 +67,7 @@ impl MergedReader {
     pub(crate) fn verify(&self) -> Result<(), CorruptFile> {
         match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
-                Err(CorruptFile(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))
+                Err(CorruptFile(format!("the files of checkpoint {} do not match its digest", footer.header.index)))
             }
             _ => Ok(()),
         }

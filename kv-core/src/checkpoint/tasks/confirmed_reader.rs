@@ -30,7 +30,7 @@ impl ConfirmedReader {
 
         let Some(footer) = reader.footer() else { return Ok(None) };
         if files.last().is_some_and(|newest| newest.digest != footer.digest) {
-            return Err(CorruptFile("another file is in the place of the confirmed checkpoint".to_owned()));
+            return Err(CorruptFile("the confirmed checkpoint was replaced by another file".to_owned()));
         }
         let header = footer.header.clone();
         Ok(Some((Self { replica, set: known.set, files, reader }, header)))

@@ -127,7 +127,7 @@ impl StagingVerificationTask {
         let offered = &staging.manifest.files;
         let directory = staging_directory(self.replica, self.staging);
         if !offered.iter().map(|file| &file.bytes).eq(&staging.received) {
-            return Err(CorruptFile("files are lacking".to_owned()).into());
+            return Err(CorruptFile("files are missing".to_owned()).into());
         }
 
         // Fsync only one file per step, so that the other lanes get their turns.
@@ -188,7 +188,7 @@ impl IncrementalSum {
 /// Checks that the staged files are exactly those in the manifest, and that each is based on the previous one.
 fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), TaskError> {
     let chain = read_set_content(files, staging)?.chains.into_iter().next();
-    let chain = chain.ok_or_else(|| CorruptFile("the files do not stand on each other".to_owned()))?;
+    let chain = chain.ok_or_else(|| CorruptFile("the files do not form a chain".to_owned()))?;
     let header = &chain.footer.header;
     let is_offered = chain.files.iter().map(|file| &file.description).eq(&manifest.files)
         && (header.index, header.term) == (manifest.index, manifest.term)

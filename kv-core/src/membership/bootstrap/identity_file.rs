@@ -204,7 +204,7 @@ pub enum IdentityError {
     #[error("the file `identity` is damaged")]
     Damaged,
     /// The identity file was written in a format that this version doesn't support.
-    #[error("the data format is {format}, and this version knows only formats up to {DATA_FORMAT}")]
+    #[error("the data format is {format}, but this version supports only formats up to {DATA_FORMAT}")]
     UnknownFormat {
         /// The format number found in the file.
         format: u32,

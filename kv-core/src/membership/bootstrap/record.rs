@@ -64,7 +64,7 @@ impl BootstrapSettings {
     pub fn check(&self) -> Result<(), Error> {
         if self.members.is_empty() || self.members.len() > MEMBERS_MAX {
             return Err(Error::invalid(format!(
-                "the cluster has {} members; it is founded by 1 to {MEMBERS_MAX}",
+                "the cluster has {} members; a bootstrap needs 1 to {MEMBERS_MAX}",
                 self.members.len()
             )));
         }
@@ -76,11 +76,14 @@ impl BootstrapSettings {
         }
 
         if self.shards == 0 || self.shards > SHARDS_MAX {
-            return Err(Error::invalid(format!("{} shards are asked for; it can be 1 to {SHARDS_MAX}", self.shards)));
+            return Err(Error::invalid(format!(
+                "{} shards were requested; the number must be 1 to {SHARDS_MAX}",
+                self.shards
+            )));
         }
         if self.replication == 0 || self.replication > REPLICATION_MAX {
             return Err(Error::invalid(format!(
-                "{} replicas are asked for; it can be 1 to {REPLICATION_MAX}",
+                "{} replicas were requested; the number must be 1 to {REPLICATION_MAX}",
                 self.replication
             )));
         }

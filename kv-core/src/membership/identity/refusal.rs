@@ -20,8 +20,8 @@ const REUSE_ADVICE: &str = "To use its machine again, start it on an empty data 
 pub enum Refusal {
     /// The connecting node speaks a different version of the peer protocol.
     #[error(
-        "you speak version {theirs} of the protocol between nodes and this node speaks {PEER_PROTOCOL}; run versions \
-         of kv-server that go together"
+        "you use version {theirs} of the peer protocol and this node uses {PEER_PROTOCOL}; run compatible versions \
+         of kv-server"
     )]
     Protocol {
         /// The connecting node's protocol version.
@@ -44,12 +44,12 @@ pub enum Refusal {
         theirs: ClusterId,
     },
     /// The connecting node has no bootstrap record yet. Only bootstrap messages are accepted from it.
-    #[error("you have not been founded yet; wait for the founding record")]
+    #[error("you have not been bootstrapped yet; wait for the bootstrap record")]
     Unfounded,
     /// The cluster was recovered from quorum loss, and the connecting node was not part of the recovery.
     #[error(
-        "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
-         what only this data directory has. {REUSE_ADVICE}"
+        "the cluster was recovered without node {node}, after a majority of its nodes was lost, and continues \
+         without any data that only this data directory has. {REUSE_ADVICE}"
     )]
     LeftBehind {
         /// The id of the connecting node.

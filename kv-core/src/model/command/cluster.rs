@@ -220,12 +220,13 @@ impl fmt::Display for NoChangeReason {
             }
             Self::HoldsReplicas(node) => write!(f, "node {node} still holds replicas"),
             Self::RemovalPending(node) => {
-                write!(f, "node {node} has not deleted its former replica of the shard yet; ask again later")
+                write!(f, "node {node} has not deleted its former replica of the shard yet; try again later")
             }
 
             Self::WasRemoved(node) => write!(
                 f,
-                "this data directory is that of node {node}, which was removed from the cluster; start with an empty one"
+                "this data directory belongs to node {node}, which was removed from the cluster; start with an empty \
+                 one"
             ),
             // `is_address_in_use` matches on the first words of this message.
             Self::AddressInUse(node) => write!(
@@ -233,9 +234,9 @@ impl fmt::Display for NoChangeReason {
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
                  lost, remove the node first: kv node remove {node}"
             ),
-            Self::TooManyNodes => f.write_str(
-                "the cluster has as many members as it can have (1,024, or 100 below level 3); remove one first",
-            ),
+            Self::TooManyNodes => {
+                f.write_str("the cluster is at its limit of members (1,024, or 100 below level 3); remove one first")
+            }
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
 
             Self::InProgress => f.write_str(

@@ -16,7 +16,7 @@ use crate::model::{
 
 /// The error returned when a received shard map fails validation. The string describes the problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the shard map can't be right: {0}")]
+#[error("the shard map is invalid: {0}")]
 pub struct MapError(pub &'static str);
 
 /// A validated and indexed shard map. At construction, its arcs covered the hash ring without overlap, and all the ids
@@ -61,7 +61,7 @@ impl CheckedMap {
         for row in &map.shards {
             check_row(row)?;
             if row.replicas.iter().any(|place| map.node(place.node).is_none()) {
-                return Err(MapError("a replica stands on an unknown node"));
+                return Err(MapError("a replica is on an unknown node"));
             }
             replicas.extend(row.replicas.iter().map(|place| place.replica));
         }
@@ -116,7 +116,7 @@ impl CheckedMap {
     pub fn take_row(&mut self, row: &ShardRow) -> Result<bool, MapError> {
         check_row(row)?;
         if row.replicas.iter().any(|place| self.node(place.node).is_none()) {
-            return Err(MapError("a replica stands on an unknown node"));
+            return Err(MapError("a replica is on an unknown node"));
         }
         let old = match self.map.shards.binary_search_by_key(&row.shard, |known| known.shard) {
             Ok(index) if self.map.shards[index].epoch >= row.epoch => return Ok(false),

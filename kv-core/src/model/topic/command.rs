@@ -270,13 +270,13 @@ impl TopicCommand {
     /// Validates everything about the command that doesn't depend on the partition's state.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.action.count() > OFFSETS_MAX {
-            return Err(Error::invalid(format!("a command on a topic has at most {OFFSETS_MAX} messages; divide it")));
+            return Err(Error::invalid(format!("a topic command can have at most {OFFSETS_MAX} messages; split it")));
         }
         match &self.action {
             TopicAction::Publish(publishing) => publishing.check(),
             TopicAction::Tune(tuning) => tuning.check(),
             TopicAction::Fail(_, _, failure) if failure.reason.len() > REASON_BYTES_MAX => {
-                Err(Error::invalid(format!("the reason of a failure has at most {REASON_BYTES_MAX} bytes")))
+                Err(Error::invalid(format!("a failure reason is limited to {REASON_BYTES_MAX} bytes")))
             }
             _ => Ok(()),
         }
@@ -286,7 +286,7 @@ impl TopicCommand {
 impl Publishing {
     fn check(&self) -> Result<(), Error> {
         if self.id.as_ref().is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
-            return Err(Error::invalid(format!("a deduplication id has 1 to {ID_BYTES_MAX} bytes")));
+            return Err(Error::invalid(format!("a deduplication id must have 1 to {ID_BYTES_MAX} bytes")));
         }
         if self.delay.is_some() && self.messages.iter().any(|message| message.as_bytes().len() > DELAYED_BYTES_MAX) {
             return Err(Error::invalid(

@@ -49,7 +49,7 @@ impl Tuning {
             return Err(Error::invalid("the first pause of a backoff must not be longer than its longest"));
         }
         if self.dedup_window.millis() > DEDUP_MILLIS_MAX {
-            return Err(Error::invalid("the window of deduplication is at most one day"));
+            return Err(Error::invalid("the deduplication window must be at most one day"));
         }
         Ok(())
     }

@@ -203,7 +203,7 @@ impl Transaction {
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
             return Err(Error::invalid(format!(
-                "the transaction has more than {TRANSACTION_KEYS_MAX} keys, requirements or reads; divide it"
+                "the transaction has more than {TRANSACTION_KEYS_MAX} keys, requirements or reads; split it"
             )));
         }
         if self.bytes() > TRANSACTION_BYTES_MAX {
@@ -227,7 +227,7 @@ impl Transaction {
             // A duplicate would skip the publish but still write the other keys.
             TopicAction::Publish(Publishing { id: Some(_), .. }) => {
                 return Err(Error::invalid(
-                    "a publish with a deduplication id can't come with other keys; send it alone",
+                    "a publish with a deduplication id can't be combined with other keys; send it alone",
                 ));
             }
             TopicAction::Append(_) | TopicAction::Publish(_) | TopicAction::Ack(..) => {}

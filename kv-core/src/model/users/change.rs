@@ -57,15 +57,18 @@ impl fmt::Display for UserChangeError {
         f.write_str(match self {
             Self::NoAdministrator => "the caller is no administrator of this cluster",
             Self::Name => {
-                "a user's name has 1 to 64 letters, digits, `.`, `_`, `-` or `@`, and begins with a letter or digit"
+                "a user name must have 1 to 64 letters, digits, `.`, `_`, `-` or `@`, and begin with a letter or digit"
             }
             Self::InvalidPermissions => "a user needs at least one right, and has at most 64 prefixes of at most 4 KiB",
-            Self::Exists => "a user has this name; `kv user rights` changes its rights, and `kv user rotate` its token",
+            Self::Exists => {
+                "a user with this name already exists; `kv user rights` changes its rights, and `kv user \
+                 rotate` its token"
+            }
             Self::NoUser => "there is no such user; `kv user list` shows all",
             Self::LastAdministrator => "this is the last administrator; add another one first",
             Self::Full => "a cluster has at most 1,000 users, with 512 KiB of names and prefixes; revoke some first",
             Self::TooManyOldTokens => {
-                "four old tokens of this user are still valid; wait, or end them all with an overlap of 0"
+                "four old tokens of this user are still valid; wait, or revoke them all with an overlap of 0"
             }
             Self::AlreadyEnabled => "authentication is on already",
         })

@@ -105,7 +105,7 @@ impl Transactions {
     ) -> Result<u64, Error> {
         let bytes = memory_cost(&transaction);
         if self.open.len() >= TRANSACTIONS_MAX || bytes > self.remaining_budget_bytes(cx.settings) {
-            return Err(Error::overloaded("the node coordinates as many transactions as it may", RETRY_SOON_MS));
+            return Err(Error::overloaded("the node is at its limit of concurrent transactions", RETRY_SOON_MS));
         }
         self.bytes += bytes;
         let &Request { id, shard, deadline, .. } = request;
@@ -262,7 +262,7 @@ impl Transactions {
             }
             // There is no decision, so leave the locks for lock recovery.
             _ => {
-                let error = Error::unknown(ErrorKind::NoQuorum, "the transaction's primary shard has not answered");
+                let error = Error::unknown(ErrorKind::NoQuorum, "the transaction's primary shard did not respond");
                 return self.end(number, Err(error.with_outcome(outcome)), cx.outputs);
             }
         };
@@ -398,7 +398,7 @@ fn timed_out(outcome: Outcome) -> Error {
     let message = match outcome {
         Outcome::Unknown => "the deadline passed before the transaction was decided",
         Outcome::NotApplied => {
-            "the deadline passed before the transaction had all its keys; others may have locked them"
+            "the deadline passed before the transaction had locked all its keys; others may have locked them"
         }
     };
     Error::unknown(ErrorKind::Timeout, message).with_outcome(outcome)

@@ -132,7 +132,8 @@ impl Peers {
                 .with(|detail| detail.retry_after_ms = Some(RETRY_AGREEMENT_MS));
         }
         Error::invalid(format!(
-            "nodes {older} are silent, or run an older version that can't do this; upgrade them first, and end any hold with `kv upgrade finish`"
+            "nodes {older} are unresponsive, or run an older version that can't do this; upgrade them first, and end \
+             any hold with `kv upgrade finish`"
         ))
     }
 }

@@ -105,7 +105,7 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
         if verified.is_log_truncated {
             verified.skipped.push(format!("r{} has a checkpoint beyond the end of the log", shard.replica));
         } else if verified.newest_intact.is_none() && shard.boundary.index > LogIndex(1) {
-            verified.skipped.push(format!("r{} has no whole checkpoint from which the log goes on", shard.replica));
+            verified.skipped.push(format!("r{} has no intact checkpoint from which the log continues", shard.replica));
         }
 
         checkpoints.extend(verified.newest_intact.map(|footer| (shard.replica, footer)));

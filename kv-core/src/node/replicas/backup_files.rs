@@ -89,7 +89,7 @@ impl BackupFiles {
         cx: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.of_shard(name.0).filter(|other| *other != name).count() >= BACKUPS_MAX {
-            let what = "four other backups run, or have ended within a minute";
+            let what = "four other backups are running, or finished within the last minute";
             return Err(Error::overloaded(what, RETRY_MUCH_LATER_MS));
         }
         let kept = self.retained.entry(name).or_insert_with(|| RetainedCheckpoint {
@@ -121,7 +121,7 @@ impl BackupFiles {
         cx: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.reads >= READS_MAX {
-            return Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS));
+            return Err(Error::overloaded("too many backup reads are waiting for the disk", RETRY_SOON_MS));
         }
         let kept = self.retained.get_mut(&name).ok_or_else(files_gone_error)?;
         let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(files_gone_error)?;

@@ -72,7 +72,7 @@ impl CutScheduler {
         if self.last_backup.replace(id) == Some(id) {
             return scope
                 .cx
-                .reply(request, Err(Error::not_applied(ErrorKind::NoQuorum, "this backup has had its cut")));
+                .reply(request, Err(Error::not_applied(ErrorKind::NoQuorum, "this backup has already taken its cut")));
         }
         let backup = Backup { request, id, hold_micros: micros.max(HOLD_MICROS_MIN), since: scope.time() };
         if let Some(older) = self.waiting_backup.replace(backup) {

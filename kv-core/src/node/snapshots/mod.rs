@@ -139,7 +139,8 @@ impl Snapshots {
         let is_full = users.len() >= SNAPSHOTS_MAX || own >= USER_SNAPSHOTS_MAX;
         if is_full && !self.tables.end_abandoned_snapshot(caller.user, scope) {
             let message = format!(
-                "a node opens at most {USER_SNAPSHOTS_MAX} snapshots for a user, and {SNAPSHOTS_MAX} in all; close one, or wait"
+                "a node opens at most {USER_SNAPSHOTS_MAX} snapshots for a user, and {SNAPSHOTS_MAX} in total; close \
+                 one, or wait"
             );
             return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
         }

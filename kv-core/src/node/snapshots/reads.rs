@@ -63,7 +63,7 @@ impl PinReads {
         target: Target,
     ) -> Result<(), Error> {
         if self.queue.len() + self.cold.len() >= READS_MAX {
-            return Err(Error::overloaded("too many reads of snapshots wait at this node", RETRY_SOON_MS));
+            return Err(Error::overloaded("too many snapshot reads are waiting on this node", RETRY_SOON_MS));
         }
         self.queue.push_back(PinRead { request, deadline, cut, target, misses: 0 });
         Ok(())

@@ -166,7 +166,7 @@ impl SnapshotRegistry {
         // A snapshot opened before authentication was enabled has no owner.
         let snapshot = self.cuts.get(&id.cut).and_then(|cut| cut.snapshots.get(&id.number));
         if snapshot.is_some_and(|snapshot| ![user, UserId::NOBODY].contains(&snapshot.user)) {
-            return Err(Error::denied("only the user that has opened a snapshot may close it"));
+            return Err(Error::denied("only the user who opened a snapshot may close it"));
         }
         Ok(())
     }

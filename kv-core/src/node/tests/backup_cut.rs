@@ -110,7 +110,7 @@ fn a_cut_fails_when_no_checkpoint_ends_and_the_next_one_waits_for_those_that_it_
     let mut operator = Operator::with_slow_disk(u64::MAX);
     let mut cut = operator.begin();
     let error = operator.run(&mut cut, 1).unwrap_err();
-    assert!(error.message().contains("have ended none for 60 s"), "{error}");
+    assert!(error.message().contains("have finished none for 60 s"), "{error}");
 
     operator.checkpoint_seconds = 15;
     operator.run(&mut operator.begin(), 2).unwrap();

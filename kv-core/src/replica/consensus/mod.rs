@@ -171,7 +171,7 @@ impl Consensus {
         let config = raft_config(replica, applicable_index, settings);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, store, &logger)
-            .map_err(|error| BadLog(format!("shard {shard}: raft does not begin: {error}")))?;
+            .map_err(|error| BadLog(format!("shard {shard}: Raft can't start: {error}")))?;
 
         Ok(Self {
             shard,

@@ -58,7 +58,8 @@ impl Requests {
         if proposed.term != term {
             // Another leader's entry was committed at this index, so the proposed entry can never commit.
             for request in proposed.waiting.iter().filter_map(CommandWaiter::unanswered) {
-                let error = Error::not_applied(ErrorKind::NotLeader, "another leader's entry was decided in its place");
+                let error =
+                    Error::not_applied(ErrorKind::NotLeader, "another leader's entry was committed in its place");
                 let (row, leader) = hint(consensus, cx);
                 cx.reply(request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
             }
@@ -473,7 +474,7 @@ impl Requests {
 /// Returns the overload error for a request that arrives after the event loop turn has exhausted its response budget.
 pub(super) fn too_many_answers() -> Error {
     Error::overloaded(
-        "more was asked for at once than the node may hold; ask again a little later",
+        "the requested data exceeds the node's memory limit for reads; retry shortly",
         RETRY_IMMEDIATELY_MS,
     )
 }
@@ -513,14 +514,14 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         // This attempt had no effect, but it is unknown whether an earlier attempt of the same write did.
         CommandOutcome::SessionExpired => Err(Error::not_applied(
             ErrorKind::SessionExpired,
-            "the session is no longer known: an earlier sending of the write may have taken effect, this one did not",
+            "the session is no longer known: an earlier attempt of the write may have taken effect, this one did not",
         )),
         CommandOutcome::BelowSessionFloor => {
             Err(Error::invalid("the write's sequence is below its session's floor: it was answered before"))
         }
         CommandOutcome::SessionFull => {
-            let message = "the session has 1,024 writes open above its floor; raise the floor to the lowest number that is \
-                           still waited for";
+            let message = "the session has 1,024 writes open above its floor; raise the floor to the lowest number \
+                 that is still outstanding";
             Err(Error::overloaded(message, RETRY_IMMEDIATELY_MS))
         }
 

@@ -55,8 +55,8 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
             (ErrorKind::Corrupt, Cow::Owned(format!("the replica here is out of service: {reason}")))
         }
         Phase::Removed => (ErrorKind::NoQuorum, Cow::Borrowed("the shard has moved to other nodes")),
-        Phase::Stateless => (ErrorKind::NoQuorum, Cow::Borrowed("the replica waits for its state from a peer")),
-        Phase::Loading | Phase::Live(_) => (ErrorKind::NoQuorum, Cow::Borrowed("the replica is proving its state")),
+        Phase::Stateless => (ErrorKind::NoQuorum, Cow::Borrowed("the replica is waiting for its state from a peer")),
+        Phase::Loading | Phase::Live(_) => (ErrorKind::NoQuorum, Cow::Borrowed("the replica is verifying its state")),
     };
     Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }
@@ -85,7 +85,7 @@ pub(super) fn check_extended(
     let state = machine.state().ok_or_else(|| not_serving(machine))?;
     let (message, retry_ms) = if state.level() < level {
         (
-            "the nodes have not agreed yet that they all can do this; all must run, with a version that can",
+            "the nodes have not yet agreed that they all support this; all must be running a version that does",
             LEVEL_RETRY_MS,
         )
     } else if needs_time && (state.applied().1 != consensus.term() || machine.awaits_time_estimates()) {
@@ -111,7 +111,7 @@ pub(super) fn check_row(
     let knows_epoch = state.level() < Level::MEMBERS;
     let (kind, why) = if epoch.is_some_and(|epoch| knows_epoch && epoch != state.epoch()) {
         point!(RefusedForEpoch);
-        (ErrorKind::StaleEpoch, "the shard's row has changed since the map was made")
+        (ErrorKind::StaleEpoch, "the shard's entry in the map has changed since the request was routed")
     } else if !state.owns(key) {
         point!(RefusedForArc);
         (ErrorKind::NotLeader, "the key is not in this shard's arc")

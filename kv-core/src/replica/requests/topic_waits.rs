@@ -82,7 +82,7 @@ impl TopicWaits {
         check_leading(consensus, machine, cx)?;
         if self.count >= cx.settings.waiting_requests_max {
             return Err(Error::overloaded(
-                "too many consumers and subscribers wait at this shard",
+                "too many consumers and subscribers are waiting on this shard",
                 RETRY_MUCH_LATER_MS,
             ));
         }

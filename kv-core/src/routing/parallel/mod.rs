@@ -67,7 +67,7 @@ impl Partition {
         let body = body.and_then(|(body, _)| body.strip_prefix(&[FORMAT]));
         let read = body.and_then(|body| Self::read(Reader::new(Bytes::copy_from_slice(body))).ok());
         read.filter(|partition| partition.arc.first <= partition.arc.last).ok_or_else(|| {
-            Error::invalid("this is no partition of a scan, or it is cut short or changed; copy it whole")
+            Error::invalid("this is not a scan partition, or it was truncated or changed; copy it whole")
         })
     }
 
@@ -123,7 +123,7 @@ impl Count {
 
         // A page that does not advance would make the count ask the same again for ever.
         if !asked.arc.begins_with(page.arc) || page.next.as_ref().is_some_and(|next| *next <= range.from) {
-            return Err(Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the count"));
+            return Err(Error::not_applied(ErrorKind::Internal, "a shard's page does not match the count"));
         }
 
         let Page { arc: covered, entries, groups, next, .. } = page;
@@ -148,7 +148,7 @@ impl Count {
             let found = self.groups.len();
             let mib = GROUPS_BYTES_MAX >> 20;
             return Err(Error::invalid(format!(
-                "the count has found {found} prefixes, which take over {mib} MiB; count below a longer prefix"
+                "the count found {found} prefixes, which take over {mib} MiB; count below a longer prefix"
             )));
         }
         Ok(())

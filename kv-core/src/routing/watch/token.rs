@@ -73,7 +73,7 @@ impl WatchToken {
         let covered = self.places.last().map(|last| Arc { first: self.places[0].arc.first, last: last.arc.last });
         if self.range != range_hash(range) || covered != Some(range.arc()) {
             return Err(Error::invalid(
-                "the token is of a watch of other keys; watch the same keys, or begin without it",
+                "the token belongs to a watch on other keys; watch the same keys, or start without it",
             ));
         }
         if self.cluster != cluster_hash(cluster) {
@@ -139,7 +139,7 @@ impl WatchToken {
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let body = bytes.split_last_chunk().filter(|(body, checksum)| hash(body).to_le_bytes() == **checksum);
         let token = body.and_then(|(body, _)| Self::read(Reader::new(bytes.slice(..body.len()))).ok());
-        token.ok_or_else(|| Error::invalid("this is no token of a watch, or it is cut short or changed; copy it whole"))
+        token.ok_or_else(|| Error::invalid("this is not a watch token, or it was truncated or changed; copy it whole"))
     }
 
     fn read(mut reader: Reader) -> Result<Self, CodecError> {

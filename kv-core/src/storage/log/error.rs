@@ -23,7 +23,7 @@ pub enum LogError {
     Disk(DiskError),
     /// The log was written by another version of this program, which must be used instead.
     #[error(
-        "segment {} of the log is of format version {version}; this program reads versions up to {}. Use the program \
+        "segment {} of the log has format version {version}; this program reads versions up to {}. Use the program \
          that wrote it",
         .segment.0,
         Level::NEWEST
@@ -44,7 +44,7 @@ pub enum LogError {
     #[error("a log is there already")]
     Exists,
     /// The batch contradicts the log or is too large, which is a bug of the caller. Nothing of it was written.
-    #[error("a batch was refused by the log, which is a bug of this program: {0}")]
+    #[error("the log rejected a batch, which is a bug in kv: {0}")]
     Refused(String),
 }
 

@@ -212,7 +212,7 @@ impl<D: LogDisk> Log<D> {
     /// After any error the process must stop: the content of the disk is unknown, and all further calls fail.
     pub fn append(&mut self, batch: &LogBatch) -> Result<LogReport, LogError> {
         if self.failed {
-            return Err(LogError::Refused("the log has failed before and takes nothing any more".to_owned()));
+            return Err(LogError::Refused("the log failed earlier and accepts no more writes".to_owned()));
         }
 
         // The flag is cleared only at the end, so any error below leaves the log refusing further batches.

@@ -102,7 +102,7 @@ pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(
         return Err(LogError::corrupt(SegmentNumber(0), 0, "there is no segment at all, though there must be a log"));
     };
     if let Some((number, _)) = files.iter().find(|(number, _)| number.0 > SEGMENT_NUMBER_MAX) {
-        return Err(LogError::corrupt(*number, 0, "no log has so many segments"));
+        return Err(LogError::corrupt(*number, 0, "the log has an impossible number of segments"));
     }
 
     // A single pass holds each entry until it meets the boundary that gives it up. That takes as much memory as the
@@ -375,7 +375,7 @@ impl Recovery {
         point!(TornBlockCut if is_torn && follows.is_none());
         match follows {
             Some((distance, stamp)) => Err(self.corrupt(format!(
-                "block {} is damaged or missing, and block {} stands behind it at offset {}",
+                "block {} is damaged or missing, and block {} follows it at offset {}",
                 self.number,
                 stamp.number,
                 self.offset + distance

@@ -147,7 +147,7 @@ impl Gateway {
         let shared = &self.shared;
         let to = remote.to;
         if !shared.peering.starts.is_connected(to) {
-            let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
+            let message = format!("node {to} can't be reached, not even through node {}", shared.identity.node());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
         let forwarder = self.forwarder(&remote.call);

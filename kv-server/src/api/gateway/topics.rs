@@ -90,7 +90,7 @@ impl Gateway {
         let permit = timeout(time / 2, self.shared.clients.topic_readers.acquire()).await.unwrap_or_default();
         let permit = permit.ok_or_else(|| {
             let message =
-                format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; ask another");
+                format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; try another node");
             Error::overloaded(message, RETRY_MILLIS)
         })?;
         let unread = Mutex::new(UnreadCharge::new(caller.connection(), 0));
@@ -149,7 +149,7 @@ impl Gateway {
 /// Parses the delivery ids in an acknowledgement. Fails unless there are between 1 and `BATCH_MAX` ids.
 pub(crate) fn delivery_ids(ids: &[impl AsRef<str>]) -> kv_client::Result<Vec<DeliveryId>> {
     if !(1..=BATCH_MAX).contains(&ids.len()) {
-        return Err(Error::invalid(format!("an acknowledgement has the ids of 1 to {BATCH_MAX} deliveries")).into());
+        return Err(Error::invalid(format!("an acknowledgement must have 1 to {BATCH_MAX} delivery ids")).into());
     }
     ids.iter().map(|id| id.as_ref().parse()).collect()
 }
@@ -325,7 +325,7 @@ impl Relay for GatewayRelay {
                             let holds_messages =
                                 self.reader.iter().any(|reader| lock(&reader.unread).bytes() >= SMALL_VALUE_BYTES);
                             if holds_messages || Instant::now() + time / 4 >= end {
-                                let message = "the node holds too many long answers; claim again";
+                                let message = "the node is buffering too many large responses; claim again";
                                 return Err(Error::overloaded(message, RETRY_MILLIS));
                             }
                             sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;

@@ -127,7 +127,7 @@ fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> R
             token::new_user(&name, Rights::all()).map(|(token, user)| (token, UserChange::Enable(user, kept.names)))
         }
         Some(Change::Rotate(overlap)) if overlap > OVERLAP_SECONDS_MAX => {
-            Err(Error::invalid("the overlap is at most a year"))
+            Err(Error::invalid("the overlap must be at most a year"))
         }
         Some(Change::Rotate(overlap)) => {
             token::generate().map(|(token, hash)| (token, UserChange::Rotate(name, hash, overlap)))
@@ -140,11 +140,11 @@ fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> R
         }
         Some(Change::Restore(user)) => match User::decode(user) {
             Ok(user) if user.name == name => Ok((String::new(), UserChange::Add(user))),
-            _ => Err(Error::invalid("these bytes are not that user of a backup")),
+            _ => Err(Error::invalid("the data is not a valid backup record of that user")),
         },
         Some(Change::Revoke(true)) => Ok((String::new(), UserChange::Revoke(name))),
         Some(Change::Revoke(false)) | None => {
-            Err(Error::invalid("the request names no change that this version knows"))
+            Err(Error::invalid("the request contains no change that this version supports"))
         }
     }
 }

@@ -44,7 +44,7 @@ impl BackupService {
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
         self.with_metrics(async {
             if count(BackupStepKind::Read) > BACKUP_READS_MAX {
-                return Err(Error::invalid(format!("a call reads at most {BACKUP_READS_MAX} pieces")));
+                return Err(Error::invalid(format!("a call can read at most {BACKUP_READS_MAX} pieces")));
             }
             if count(BackupStepKind::Offer) > 0 {
                 let security = &self.shared.security;

@@ -117,7 +117,7 @@ impl StreamReader {
                     }
                 }
                 Ok(Some(_)) => {
-                    return self.sender.close(Some(Status::invalid_argument("only batches may follow the greeting")));
+                    return self.sender.close(Some(Status::invalid_argument("only batches may follow the handshake")));
                 }
                 // The client has finished sending. Its operations still get results, and the last result drops the
                 // sender.
@@ -135,12 +135,12 @@ impl StreamReader {
         let hello = match timeout(HANDSHAKE_TIMEOUT, inbound.message()).await {
             Ok(Ok(Some(v1::BatchRequestMessage { message: Some(Message::Hello(hello)) }))) => hello,
             Ok(Err(status)) => return Err(status),
-            Ok(_) => return Err(Status::invalid_argument("the first message of a stream must be the greeting")),
-            Err(_) => return Err(Status::deadline_exceeded("no greeting arrived in time")),
+            Ok(_) => return Err(Status::invalid_argument("the first message of a stream must be the handshake")),
+            Err(_) => return Err(Status::deadline_exceeded("the handshake did not arrive in time")),
         };
         if hello.protocol != PROTOCOL {
             return Err(Status::failed_precondition(format!(
-                "the client speaks version {} of the protocol and this node {PROTOCOL}; run versions that go together",
+                "the client uses protocol version {} and this node uses {PROTOCOL}; run compatible versions",
                 hello.protocol
             )));
         }
@@ -207,7 +207,7 @@ impl StreamReader {
                 operation_from_wire(op.operation)
                     .and_then(|mut operation| Ok((admission.admit(&mut operation, UserId(op.user))?, operation)))
             } else {
-                Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for answers", 10))
+                Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for responses", 10))
             };
 
             match admitted {

@@ -111,7 +111,7 @@ impl WatchStream {
         }
         if earlier.is_some() {
             let error = Error::invalid(format!(
-                "two watches of the stream have the id {id}, and both are ended; give each its own"
+                "two watches on the stream have the id {id}, so both were canceled; use unique ids"
             ));
             return Err(self.gateway.shared().metrics.requests.record_refusal(Method::Watch, error));
         }

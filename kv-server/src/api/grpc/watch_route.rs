@@ -122,7 +122,7 @@ fn append(response: &v1::WatchResponse, piece: &mut Vec<u8>) -> Result<(), Statu
     let bytes = response.encoded_len();
     if bytes > MESSAGE_BYTES_MAX {
         return Err(Status::out_of_range(format!(
-            "a response has {bytes} bytes, and {MESSAGE_BYTES_MAX} are the most; watch fewer keys"
+            "a response has {bytes} bytes, but the limit is {MESSAGE_BYTES_MAX}; watch fewer keys"
         )));
     }
     piece.reserve(PREFIX_BYTES + bytes);

@@ -75,9 +75,9 @@ pub(super) async fn enforce_origin_policy(
     }
     let judged = match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
         Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
-        None if is_for_page => Err(Error::denied("this node serves no page; start it with --ui")),
+        None if is_for_page => Err(Error::denied("this node does not serve the web UI; start it with --ui")),
         // Don't return 404, which a script would take to mean that every key is absent.
-        None => Err(Error::denied("this node serves no data over HTTP; start it with --http-data")),
+        None => Err(Error::denied("this node does not serve data over HTTP; start it with --http-data")),
     };
     let is_preflight =
         request.method() == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
@@ -99,11 +99,11 @@ fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>,
     let headers = request.headers();
     // A host in the request target takes precedence over the `Host` header, as in HTTP/2 and in proxy requests.
     let host = request.uri().authority().map(|host| host.as_str()).or_else(|| header_text(headers, "host"));
-    let host = host.ok_or_else(|| Error::denied("the request has no header Host; send one"))?;
+    let host = host.ok_or_else(|| Error::denied("the request has no Host header; send one"))?;
     if !sites.has_host(host) {
         let host = quoted(host.as_bytes());
         return Err(Error::denied(format!(
-            "the host {host} is not known as a name of this node; use its IP address, or add the name to --http-hosts"
+            "the host {host} is not a known name of this node; use its IP address, or add the name to --http-hosts"
         )));
     }
 
@@ -119,13 +119,14 @@ fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>,
     if let Some(origin) = origin.filter(|origin| !Sites::are_same_origin(origin, &own)) {
         let origin = quoted(origin.as_bytes());
         return Err(Error::denied(format!(
-            "pages of {origin} may not use this node; add the origin to --http-origins"
+            "pages from {origin} may not use this node; add the origin to --http-origins"
         )));
     }
 
     if headers.get_all("sec-fetch-site").iter().any(|site| site == "cross-site") {
         return Err(Error::denied(
-            "a page of another site has made this request; such a page needs `fetch` and an entry in --http-origins",
+            "this request came from a page of another site; such a page must use `fetch` and be listed in \
+             --http-origins",
         ));
     }
     Ok(None)

@@ -64,7 +64,7 @@ impl WatchFeed {
         wait: Duration,
     ) -> Result<(Self, v1::WatchResponse), Error> {
         let mut feed = Self(call.gateway.watch(call.caller.clone(), request)?);
-        let late = |_| Error::not_applied(ErrorKind::Timeout, "a shard has not answered in time; ask again");
+        let late = |_| Error::not_applied(ErrorKind::Timeout, "a shard did not respond in time; try again");
         let started = timeout(wait, feed.next()).await.map_err(late)??;
         Ok((feed, started))
     }
@@ -107,7 +107,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     };
     let id_chars_max = query.read("ids", |text| match text {
         "full" => Ok(usize::MAX),
-        _ => Err(format!("it is {}, and can only be full", quoted(text.as_bytes()))),
+        _ => Err(format!("it is {}, but must be full", quoted(text.as_bytes()))),
     })?;
     let keys_only = request.keys_only;
     let id_chars_max = id_chars_max.unwrap_or(ID_CHARS_MAX);
@@ -145,9 +145,9 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
 /// query parameter `parameter`.
 pub(super) fn invalid_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
     if is_in_header {
-        return Problem::invalid(format!("the header Last-Event-ID is wrong: {cause}"));
+        return Problem::invalid(format!("the Last-Event-ID header is invalid: {cause}"));
     }
-    Problem::invalid(format!("the parameter `{parameter}` is wrong: {cause}"))
+    Problem::invalid(format!("the parameter `{parameter}` is invalid: {cause}"))
 }
 
 /// Encodes watch responses as chunks of server-sent events.
@@ -271,5 +271,5 @@ pub(super) fn format_event(name: &str, id: &str, data: &str) -> String {
 }
 
 fn unexpected() -> Error {
-    Error::not_applied(ErrorKind::Internal, "the watch has news of an unknown kind")
+    Error::not_applied(ErrorKind::Internal, "the watch received an event of an unknown kind")
 }

@@ -39,7 +39,7 @@ impl<'de> DeserializeSeed<'de> for StrictVisitor<'_> {
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Value, D::Error> {
         self.values.update(|count| count + 1);
         if self.values.get() > VALUES_MAX {
-            return Err(de::Error::custom(format!("divide the transaction: the body exceeds {VALUES_MAX} values")));
+            return Err(de::Error::custom(format!("split the transaction: the body exceeds {VALUES_MAX} values")));
         }
         parser.deserialize_any(self)
     }

@@ -32,7 +32,7 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Handles a GET or HEAD request for a key.
 pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
-    call.query.allow("a read of a key", &["key", "consistency", "wait", "with_ttl", "timeout"])?;
+    call.query.allow("a key read", &["key", "consistency", "wait", "with_ttl", "timeout"])?;
     let condition = Condition::of(&call.head.headers)?;
     let (consistency, age_ms_max) = call.query.consistency()?;
     let request = v1::GetRequest { key: key.as_bytes().clone(), consistency: consistency.into(), age_ms_max };
@@ -126,7 +126,7 @@ async fn read_when_condition_holds(
 
 /// Handles a PUT request, which writes a key.
 pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Response, Problem> {
-    call.query.allow("a write of a key", &["key", "ttl", "keep_ttl", "timeout"])?;
+    call.query.allow("a key write", &["key", "ttl", "keep_ttl", "timeout"])?;
     let headers = &call.head.headers;
     if headers.contains_key(header::CONTENT_RANGE) {
         return Err(Problem::invalid("a value is written whole; leave Content-Range out"));
@@ -192,7 +192,7 @@ async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Ope
 
 /// Handles a PATCH request, which sets or removes a key's TTL. The key's value and revision are unchanged.
 pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem> {
-    call.query.allow("a change of a deadline", &["key", "ttl", "timeout"])?;
+    call.query.allow("a TTL change", &["key", "ttl", "timeout"])?;
     let ttl_ms = call.query.read("ttl", |text| if text == "none" { Ok(0) } else { ttl_millis(text) })?;
     let ttl_ms = ttl_ms.ok_or_else(|| Error::invalid("PATCH changes only the deadline; give ?ttl=30s or ?ttl=none"))?;
     let required = match Condition::of(&call.head.headers)? {
@@ -247,7 +247,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
 
 /// Handles a DELETE request for a key.
 pub(super) async fn delete(call: Call<'_>, key: Key) -> Result<Response, Problem> {
-    call.query.allow("a delete of a key", &["key", "timeout"])?;
+    call.query.allow("a key delete", &["key", "timeout"])?;
     let delete = v1::DeleteRequest {
         key: key.as_bytes().clone(),
         condition: Condition::of(&call.head.headers)?.for_write()?.map(delete_request::Condition::IfRevision),

@@ -136,7 +136,8 @@ impl Slots {
 
 fn overloaded_error(limit: usize, what: &str) -> Error {
     let message = format!(
-        "this node serves {limit} {what} at a time; wait, ask another node, or raise --http-connections-max and ulimit -n"
+        "this node serves {limit} {what} at a time; wait, try another node, or raise --http-connections-max and \
+         ulimit -n"
     );
     Error::overloaded(message, RETRY_MUCH_LATER_MS)
 }
@@ -180,7 +181,8 @@ impl Slot {
     /// gets to see the error response.
     pub(super) async fn receive(&mut self, headers: &HeaderMap, body: Body) -> Result<Bytes, Problem> {
         let too_long = || {
-            let message = format!("the body is too long; a value or a transaction has at most {VALUE_BYTES_MAX} bytes");
+            let message =
+                format!("the body is too large; a value or a transaction is limited to {VALUE_BYTES_MAX} bytes");
             Problem::refused(StatusCode::PAYLOAD_TOO_LARGE, message)
         };
 
@@ -197,7 +199,7 @@ impl Slot {
         let mut has_memory = true;
         let receives = async {
             while let Some(piece) = pieces.next().await {
-                let piece = piece.map_err(|_| Problem::invalid("the body is cut short or malformed; send it again"))?;
+                let piece = piece.map_err(|_| Problem::invalid("the body is truncated or malformed; send it again"))?;
                 self.request.call.connection().count_complete(piece.len());
                 bytes += piece.len();
                 if bytes > MESSAGE_BYTES_MAX {
@@ -215,7 +217,7 @@ impl Slot {
 
         timeout(RECEIVE_TIMEOUT, receives).await.map_err(|_| {
             let message =
-                format!("the body has not arrived within {} seconds; send it again", RECEIVE_TIMEOUT.as_secs());
+                format!("the body did not arrive within {} seconds; send it again", RECEIVE_TIMEOUT.as_secs());
             Problem::from(Error::not_applied(ErrorKind::Timeout, message)).with_status(StatusCode::REQUEST_TIMEOUT)
         })??;
 

@@ -55,7 +55,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let limit = query.read("limit", |text| {
         let limit = text.trim().parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
         limit.ok_or_else(|| {
-            format!("it is {}, and can be 1 to {ENTRIES_MAX}; `next` leads to more", quoted(text.as_bytes()))
+            format!("it is {}, but must be 1 to {ENTRIES_MAX}; follow `next` for more", quoted(text.as_bytes()))
         })
     })?;
     let limit = limit.unwrap_or(ENTRIES_MAX);
@@ -81,7 +81,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
 
     let refused = |error| Problem::of_read(query.explain_oversized_bound(&["prefix", "from", "to", "after"], error));
     let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(refused)?;
-    let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
+    let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "timed out before the page was complete; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
 

@@ -156,7 +156,7 @@ impl Api {
         if head.version > Version::HTTP_11 {
             return Err(Problem::refused(
                 StatusCode::HTTP_VERSION_NOT_SUPPORTED,
-                "data is served over HTTP/1.1; use that",
+                "data is only served over HTTP/1.1; use that version",
             ));
         }
         let caller = Caller::of(&head.extensions);
@@ -214,7 +214,7 @@ impl Api {
         match (key, method) {
             (Some(key), &Method::PUT) => keys::put(call, key, body).await,
             (_, &Method::GET | &Method::DELETE | &Method::PATCH) if !body.is_empty() => {
-                Err(Problem::invalid(format!("{method} takes no body; parameters go behind a `?` in the address")))
+                Err(Problem::invalid(format!("{method} takes no body; parameters go after a `?` in the URL")))
             }
             (Some(key), &Method::GET | &Method::HEAD) => keys::get(call, key).await,
             (Some(key), &Method::DELETE) => keys::delete(call, key).await,
@@ -232,7 +232,7 @@ impl Api {
             )),
 
             (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
-            (None, _) if path == "/v1/watch" => Err(Problem::method_not_allowed("GET", "a watch only reads")),
+            (None, _) if path == "/v1/watch" => Err(Problem::method_not_allowed("GET", "a watch is read-only")),
             (None, &Method::GET | &Method::HEAD) => listing::page(call).await,
             (None, _) => Err(Problem::method_not_allowed("GET, HEAD", "to change a key, name it: /v1/keys/KEY")),
         }

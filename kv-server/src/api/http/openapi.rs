@@ -14,7 +14,7 @@ pub(super) const PATH: &str = "/v1/openapi.json";
 
 pub(super) fn answer(call: &Call<'_>) -> Result<Response, Problem> {
     if ![Method::GET, Method::HEAD].contains(&call.head.method) {
-        return Err(Problem::method_not_allowed("GET, HEAD", "the description can only be read"));
+        return Err(Problem::method_not_allowed("GET, HEAD", "the API description is read-only"));
     }
     call.query.allow("the description", &[])?;
     conditions::check_untagged(&call.head.headers, false)?;

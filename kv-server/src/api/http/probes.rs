@@ -134,7 +134,7 @@ async fn scrape<R: Send + 'static>(
         last.as_of = Some(now);
         last.text.clone()
     });
-    let failed = |error| Error::not_applied(ErrorKind::Internal, format!("no metrics were rendered: {error}"));
+    let failed = |error| Error::not_applied(ErrorKind::Internal, format!("can't render the metrics: {error}"));
     rendered.await.map_err(failed)
 }
 

@@ -74,7 +74,7 @@ impl Query {
     /// message that names the parameter.
     pub(super) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, Error> {
         let value = self.0.get(name).map(|value| read(&String::from_utf8_lossy(value))).transpose();
-        value.map_err(|cause| Error::invalid(format!("the parameter `{name}` is wrong: {cause}")))
+        value.map_err(|cause| Error::invalid(format!("the parameter `{name}` is invalid: {cause}")))
     }
 
     /// Parses a boolean parameter. A parameter without a value is true, and an absent one is false.
@@ -82,7 +82,7 @@ impl Query {
         let value = self.read(name, |text| match text.to_ascii_lowercase().as_str() {
             "" | "true" | "1" => Ok(true),
             "false" | "0" => Ok(false),
-            _ => Err(format!("it is {}, and can be true or false", quoted(text.as_bytes()))),
+            _ => Err(format!("it is {}, but must be true or false", quoted(text.as_bytes()))),
         });
         Ok(value?.unwrap_or(false))
     }
@@ -109,7 +109,7 @@ impl Query {
                 Ok((v1::Consistency::Bounded, u64::try_from(age_ms).unwrap_or(u64::MAX)))
             }
             _ => Err(format!(
-                "it is {}, and can be linearizable, stale or bounded=500ms, and in a listing snapshot",
+                "it is {}, but must be linearizable, stale, bounded=500ms or, in a listing, snapshot",
                 quoted(text.as_bytes())
             )),
         });
@@ -134,7 +134,7 @@ impl Query {
         let has_dots = path.contains('/') && path.split('/').any(|part| matches!(part, "." | ".."));
         if path.starts_with('/') || path.contains("//") || has_dots {
             return Err(Error::invalid(
-                "the path has `//`, `/.` or `/..` in it, which proxies change; for such a key use /v1/keys?key=KEY",
+                "the path has `//`, `/.` or `/..` in it, which proxies rewrite; for such a key use /v1/keys?key=KEY",
             ));
         }
         Key::new(unescaped(path).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
@@ -190,7 +190,7 @@ fn unescaped(text: &str) -> Result<Bytes, &'static str> {
     let is_escape =
         |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
     if !text.split('%').skip(1).all(is_escape) {
-        return Err("has a `%` without two hexadecimal digits behind it; write a percent sign as %25");
+        return Err("has a `%` without two hexadecimal digits after it; write a percent sign as %25");
     }
     Ok(percent_decode_str(text).collect())
 }

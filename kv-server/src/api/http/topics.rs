@@ -59,11 +59,11 @@ pub(super) async fn answer(call: Call<'_>, topic: &str, action: &str, body: Byte
         ("ack", &Method::POST) => ack(&call, topic, &body).await,
         ("fail", &Method::POST) => fail(&call, topic, &body).await,
         ("" | "claim" | "events", _) if !body.is_empty() => Err(Problem::invalid(
-            "this request takes no body; parameters go behind a `?` in the address, and POST /v1/topics/TOPIC publishes",
+            "this request takes no body; parameters go after a `?` in the URL, and POST /v1/topics/TOPIC publishes",
         )),
 
         ("", &Method::GET | &Method::HEAD) if topic.is_empty() => {
-            call.query.allow("a list of topics", &["prefix", "timeout"])?;
+            call.query.allow("a topic listing", &["prefix", "timeout"])?;
             let prefix = call.query.read("prefix", name_prefix)?.unwrap_or_default();
             let names = client(&call)?.topics_with_prefix(&prefix).await?;
             Ok(response(&json!({ "topics": names })))
@@ -71,7 +71,7 @@ pub(super) async fn answer(call: Call<'_>, topic: &str, action: &str, body: Byte
         ("", &Method::GET | &Method::HEAD) => describe(&call, topic).await,
         ("", &Method::PUT) => create(&call, topic).await,
         ("", &Method::DELETE) => {
-            call.query.allow("a delete of a topic", &["timeout"])?;
+            call.query.allow("a topic delete", &["timeout"])?;
             client(&call)?.topic(topic).delete().await?;
             Ok(StatusCode::NO_CONTENT.into_response())
         }
@@ -80,9 +80,11 @@ pub(super) async fn answer(call: Call<'_>, topic: &str, action: &str, body: Byte
         }
 
         ("events", &Method::GET) => subscribe(&call, topic).await,
-        ("events", _) => Err(Problem::method_not_allowed("GET", "a subscription only reads")),
+        ("events", _) => Err(Problem::method_not_allowed("GET", "a subscription is read-only")),
         ("claim", &Method::POST) => claim(&call, topic).await,
-        ("claim" | "ack" | "fail", _) => Err(Problem::method_not_allowed("POST", "the request changes its group")),
+        ("claim" | "ack" | "fail", _) => {
+            Err(Problem::method_not_allowed("POST", "the request modifies the consumer group"))
+        }
         _ => Err(Problem::refused(
             StatusCode::NOT_FOUND,
             "there is no such path; a topic has /events, /claim, /ack and /fail",
@@ -240,7 +242,7 @@ fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
     let body = String::from_utf8_lossy(body);
     let is_between = |one: char| one.is_whitespace() || "[\",]".contains(one);
     let ids: Vec<_> = body.split(is_between).filter(|id| !id.is_empty()).take(BATCH_MAX + 1).collect();
-    delivery_ids(&ids).map_err(|error| Problem::invalid(format!("the body is wrong: {}", error.message())))
+    delivery_ids(&ids).map_err(|error| Problem::invalid(format!("the body is invalid: {}", error.message())))
 }
 
 /// Converts a topic message to JSON. A key or value is base64-encoded if it isn't UTF-8 or contains non-whitespace

@@ -65,7 +65,7 @@ impl Failure {
     }
 
     pub(crate) fn timeout() -> Self {
-        Self::new(ErrorKind::Timeout, "the cluster has not answered in time; try again, or set a longer timeout")
+        Self::new(ErrorKind::Timeout, "the cluster did not respond in time; try again, or set a longer timeout")
     }
 
     pub(crate) fn with_code(self, code: i32) -> Self {

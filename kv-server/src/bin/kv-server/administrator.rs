@@ -20,12 +20,13 @@ pub(crate) struct NewAdministrator {
 pub(crate) fn run(wanted: &NewAdministrator) -> Result<ExitCode, Failure> {
     let (token, unconfirmed) = new_administrator(&wanted.data, &wanted.name)?;
     print_error(format_args!(
-        "user {} has all rights; its earlier tokens have ended, and the new one is shown only now",
+        "user {} has all rights; its earlier tokens are revoked, and the new one is shown only now",
         wanted.name
     ));
     for node in unconfirmed {
         print_error(format_args!(
-            "node {node} has not confirmed it, and decides as before until it hears another member"
+            "node {node} has not confirmed the change, and uses the old user table until it is in contact with \
+             another member"
         ));
     }
     print_line(token);

@@ -49,7 +49,7 @@ pub(crate) fn run(Certificates { directory, hosts, mut users }: Certificates) ->
     for user in users {
         list(&format!("the user {user}"), &authority.user(&user)?);
     }
-    print_line("Give each node and user its own two files, and ca.pem. Give ca.key to nobody: it makes certificates.");
+    print_line("Give each node and user its own two files, and ca.pem. Keep ca.key secret: it can issue certificates.");
     Ok(ExitCode::SUCCESS)
 }
 

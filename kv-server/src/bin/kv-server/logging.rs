@@ -65,14 +65,14 @@ fn is_directive(word: &str) -> bool {
 pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     let mistake = |what: &str| {
         let message = format!(
-            "the log level `{level}` is not known: {what}; it is error, warn, info or debug, or a filter such as \
+            "the log level `{level}` is unknown: {what}; it must be error, warn, info or debug, or a filter such as \
              info,kv_server=debug"
         );
         Failure::new(Trouble::Configuration, message)
     };
     // `EnvFilter` would treat any other word as a module name, and nothing would be logged.
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
-        return Err(mistake(&format!("`{word}` is no level")));
+        return Err(mistake(&format!("`{word}` is not a log level")));
     }
     let flag_filter = with_moved_modules(level);
     let (filter, handle) =
@@ -113,7 +113,7 @@ impl Logger {
                 if std::mem::replace(&mut present, level) != level
                     && let Err(error) = handle.reload(EnvFilter::new(filter))
                 {
-                    tracing::error!(%error, "the log level stays as it is");
+                    tracing::error!(%error, "the log level is unchanged");
                 }
             }
         });

@@ -281,7 +281,7 @@ impl<W: Write> Writer<W> {
         tracing::warn!(
             stream = self.name,
             lines = self.unreported_lost,
-            "lines were lost here because nobody read them"
+            "output lines were dropped here because nothing was reading them"
         );
         OWN_LINES.take().unwrap_or_default()
     }

@@ -85,7 +85,7 @@ fn print_banner(host: &Host, config: &Config) {
     let keys = if config.http_data { "  with keys under /v1/" } else { "" };
     print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
     for further in host.members().skip(1).map(Server::addresses) {
-        print_line(format_args!("clients {}  peers {}  of a further member", further.client, further.peer));
+        print_line(format_args!("clients {}  peers {}  of an additional member", further.client, further.peer));
     }
     if config.ui {
         print_line(format_args!("page {}://{http}/", if config.tls.is_some() { "https" } else { "http" }));
@@ -134,11 +134,11 @@ fn security_summary(config: &Config) -> &'static str {
         Some((TlsMode::Require, _)) => {
             "TLS required: peers need certificates; until authentication is on, any client may do everything"
         }
-        Some((TlsMode::Accept, _)) => "TLS accepted, not required: anybody who reaches the ports may do everything",
+        Some((TlsMode::Accept, _)) => "TLS accepted, not required: anyone who can reach the ports may do everything",
         None if config.insecure => {
-            "insecure: connections are not encrypted, and anybody who reaches the ports may read and write"
+            "insecure: connections are not encrypted, and anyone who can reach the ports may read and write"
         }
-        None => "no TLS: only programs on this machine reach the ports, and they may do everything",
+        None => "no TLS: only programs on this machine can reach the ports, and they may do everything",
     }
 }
 
@@ -146,25 +146,21 @@ fn security_summary(config: &Config) -> &'static str {
 /// neither should stop the node.
 fn reload(server: &Server) {
     match server.reload_certificates() {
-        Ok(true) => tracing::info!("SIGHUP: the node uses its new certificate files"),
+        Ok(true) => tracing::info!("SIGHUP: reloaded the certificate files"),
         Ok(false) => {
             tracing::info!("SIGHUP: no certificate file has changed; other settings need a restart, or `kv config`")
         }
-        Err(reason) => tracing::warn!(%reason, "SIGHUP: the node keeps the certificate files from before"),
+        Err(reason) => tracing::warn!(%reason, "SIGHUP: keeping the previous certificate files"),
     }
 }
 
 pub(crate) fn raise_file_limit() {
     match raise_to_hard_limit() {
         Ok(files) if files < OPEN_FILES_RECOMMENDED => {
-            tracing::warn!(
-                files,
-                wanted = OPEN_FILES_RECOMMENDED,
-                "the limit of open files is low; raise it (ulimit -n)"
-            );
+            tracing::warn!(files, wanted = OPEN_FILES_RECOMMENDED, "the open file limit is low; raise it (ulimit -n)");
         }
         Ok(_) => {}
-        Err(error) => tracing::warn!(%error, "the limit of open files can't be raised"),
+        Err(error) => tracing::warn!(%error, "the open file limit can't be raised"),
     }
 }
 

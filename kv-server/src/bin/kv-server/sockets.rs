@@ -25,7 +25,7 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
     for variable in cli::Sockets::unknown_variables() {
         tracing::warn!(
             variable,
-            "this variable is unknown, and sets nothing; `kv-server sockets --help` lists the names"
+            "ignoring an unknown environment variable; `kv-server sockets --help` lists the names"
         );
     }
     raise_file_limit();

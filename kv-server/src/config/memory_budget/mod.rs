@@ -154,50 +154,49 @@ impl MemoryBudget {
         if self.scale_permille < 1_000 {
             tracing::info!(
                 budget_bytes = self.budget_bytes,
-                "the node's memory limits are below the defaults; they follow from memory_bytes"
+                "the node's memory limits are below the defaults; they are derived from memory_bytes"
             );
         }
 
         tell(
             "kv_memory_budget_bytes",
-            "Memory that the node may use; its memory limits follow from it.",
+            "Memory budget of the node, from which its memory limits are derived.",
             self.budget_bytes,
         );
         tell(
             "kv_memory_tables_max_bytes",
-            "Limit of the changes in memory that are in no checkpoint yet: above it writes are refused.",
+            "Limit on in-memory changes that are not checkpointed yet. Above it, writes are rejected.",
             settings.tables_bytes_max,
         );
         tell(
             "kv_memory_log_max_bytes",
-            "Limit of the log entries kept in memory for followers.",
+            "Limit on log entries kept in memory for followers.",
             settings.kept_node_bytes_max,
         );
         tell(
             "kv_memory_watch_history_max_bytes",
-            "Limit of the recent changes kept for watches: a watch that falls further behind loses its history.",
+            "Limit on recent changes kept for watches. A watch that falls further behind loses its history.",
             settings.watch_history_bytes,
         );
-        tell("kv_memory_index_cache_max_bytes", "Cache of sled, which stores small indexes.", SLED_CACHE_BYTES);
+        tell("kv_memory_index_cache_max_bytes", "Cache size of sled, which stores small indexes.", SLED_CACHE_BYTES);
         tell(
             "kv_memory_index_filter_max_bytes",
-            "Limit of the indexes of checkpoint files with their filters: near it they get sparser.",
+            "Limit on checkpoint file indexes, including filters. Near the limit, indexes get sparser.",
             self.index_bytes,
         );
         tell(
             "kv_memory_unread_max_bytes",
-            "Limit of the responses that clients have not read: above it the client with the most unread bytes is \
-             closed.",
+            "Limit on unread responses. Above it, the client with the most unread bytes is disconnected.",
             self.unread_bytes_max,
         );
         tell(
             "kv_memory_answers_max_bytes",
-            "Limit of the values that one turn reads: above it reads are refused.",
+            "Limit on the value bytes read in one event loop turn. Above it, reads are rejected.",
             settings.answer_bytes_max,
         );
         tell(
             "kv_memory_inbox_max_bytes",
-            "Limit of the requests and peer messages that wait for a turn.",
+            "Limit on requests and peer messages queued for the event loop.",
             self.inbox.requests_bytes_max + self.inbox.peer_bytes_max,
         );
     }

@@ -249,7 +249,7 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
         Call::Page(page) => return Ok(page_request_from_wire(page.clone())?.arc.first),
         Call::WaitDurable(_) | Call::Changes(_) | Call::Snapshot(_) => {
-            return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
+            return Err(Error::invalid("this operation is not available as a single call; send it on a batch stream"));
         }
     };
     Ok(key.map(|key| position(key)).unwrap_or_default())
@@ -432,5 +432,5 @@ fn previous_to_wire(previous: Previous) -> Option<v1::Previous> {
 }
 
 fn mismatch(answer: &Answer) -> Error {
-    Error::unknown(ErrorKind::Internal, format!("an answer that does not belong to the request: {answer:?}"))
+    Error::unknown(ErrorKind::Internal, format!("the response does not match the request: {answer:?}"))
 }

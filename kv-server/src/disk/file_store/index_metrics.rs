@@ -25,20 +25,29 @@ impl IndexMetrics {
     ) -> Self {
         Self {
             stored: gauge("kv_checkpoint_stored_bytes", "Size of the checkpoint files in use."),
-            logical: gauge("kv_checkpoint_logical_bytes", "Size that these files would have without compression."),
-            memory: gauge("kv_index_files_bytes", "Memory of the indexes of checkpoint files, with their filters."),
-            filter_memory: gauge("kv_index_filter_bytes", "Memory of the key index's Bloom filters."),
-            skipped: counter("kv_index_filter_skipped_total", "Lookups of absent keys that needed no read."),
+            logical: gauge("kv_checkpoint_logical_bytes", "Uncompressed size of the checkpoint files in use."),
+            memory: gauge("kv_index_files_bytes", "Memory used by checkpoint file indexes, including their filters."),
+            filter_memory: gauge("kv_index_filter_bytes", "Memory used by the key index's Bloom filters."),
+            skipped: counter(
+                "kv_index_filter_skipped_total",
+                "Lookups of absent keys that a Bloom filter answered without a read.",
+            ),
             false_positives: counter(
                 "kv_index_filter_false_positives_total",
-                "Lookups of absent keys that needed one.",
+                "Lookups of absent keys that needed a read (Bloom filter false positives).",
             ),
             reads: counter("kv_index_reads_total", "Sections that lookups and scans have read from checkpoint files."),
-            fetches: counter("kv_index_fetches_total", "Lookups that the event loop has left to reader threads."),
-            read_bytes: counter("kv_index_read_bytes_total", "Bytes of these sections."),
-            rows: gauge("kv_row_cache_bytes", "Memory of the cached rows of checkpoint files."),
-            rows_max: gauge("kv_memory_row_cache_max_bytes", "Limit of the cached rows: it falls as the indexes grow."),
-            row_hits: counter("kv_row_cache_hits_total", "Reads of a section that a cached row has saved."),
+            fetches: counter("kv_index_fetches_total", "Lookups that the event loop delegated to reader threads."),
+            read_bytes: counter(
+                "kv_index_read_bytes_total",
+                "Bytes that lookups and scans have read from checkpoint files.",
+            ),
+            rows: gauge("kv_row_cache_bytes", "Memory used by the row cache."),
+            rows_max: gauge(
+                "kv_memory_row_cache_max_bytes",
+                "Size limit of the row cache. It shrinks as the indexes grow.",
+            ),
+            row_hits: counter("kv_row_cache_hits_total", "Row cache hits, each of which saved a section read."),
         }
     }
 }

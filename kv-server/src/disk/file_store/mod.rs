@@ -372,7 +372,7 @@ impl FileTrees for KeyIndex {
         self.shared
             .files
             .adopt(path, false)
-            .map_err(|error| StoreError(format!("could not look at {path}: {error}")))?;
+            .map_err(|error| StoreError(format!("could not inspect {path}: {error}")))?;
         let _opened = retry_open(|| file.open());
         self.set(tree, Some(old.with(file, index)?));
         Ok(())

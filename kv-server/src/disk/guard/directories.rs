@@ -127,8 +127,8 @@ impl Directories {
         self.root.hold_instead(&successor).map_err(failed)?;
         tracing::error!(
             directory = home,
-            "the data directory was deleted, and the node makes it anew; if it went to another file system, that copy \
-             lacks writes: stop the node once it is repaired, and move this directory instead"
+            "the data directory was deleted, and the node is recreating it; if it was moved to another file system, \
+             that copy is missing writes: stop the node once it is repaired, and move this directory instead"
         );
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Directories {
         tracing::warn!(
             file = %shown_path(path.relative()),
             now = %shown_path(kept.display_path()),
-            "a file that this node has not written was in its way, and is set aside; delete it if you don't need it"
+            "a file that this node did not write was in the way, and was moved aside; delete it if you don't need it"
         );
         Ok(())
     }

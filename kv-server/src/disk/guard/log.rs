@@ -187,7 +187,10 @@ impl GuardedLog {
         self.wait_for_directory()?;
         match self.log.unshare(number) {
             Err(error) if error.kind != DiskErrorKind::Io => {
-                tracing::warn!(%error, "the node writes to a segment that a copy shares, so that copy is useless");
+                tracing::warn!(
+                    %error,
+                    "the node is writing to a log segment that is hard-linked to a copy, so that copy is unusable"
+                );
                 // The failure may have come after the copy got the segment's name.
                 self.repair_if_lost(number)
             }

@@ -119,7 +119,7 @@ impl FileGuard {
             failures: LogRateLimit::default(),
             lost_total: metrics.custom_counter(
                 "kv_files_lost_total",
-                "Data files that another program deleted, replaced or shortened.",
+                "Data files that another program deleted, replaced or truncated.",
             ),
             missing: metrics.custom_gauge("kv_files_missing", "Lost data files that the node has not repaired yet."),
         })
@@ -170,8 +170,8 @@ impl FileGuard {
         };
         let warning = place.map(|place| {
             format!(
-                "the data directory was moved: the node goes on in {place}, and {} no longer leads there; correct \
-                 --data or undo the move before the next start, which would not find this data",
+                "the data directory was moved: the node keeps running in {place}, and {} no longer leads there; \
+                 correct --data or undo the move before the next start, which would not find this data",
                 shown_path(self.root().display_path())
             )
         });
@@ -204,7 +204,7 @@ impl FileGuard {
     fn fail_if_unrepaired(&self) {
         let Some(loss) = self.unrepaired() else { return };
         self.stop.fail_with(match check_links(&self.root().display_path()) {
-            Ok(()) => Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")),
+            Ok(()) => Failure::damaged(format!("{loss}, and the node was stopped before it could repair the loss")),
             Err(dangling) => dangling.into(),
         });
     }
@@ -213,7 +213,7 @@ impl FileGuard {
     fn record(&self, path: &DataPath, probe: Probe) {
         let fate = match probe {
             Probe::Own => return self.clear_loss(path),
-            Probe::Changed => "shortened or overwritten",
+            Probe::Changed => "truncated or overwritten",
             Probe::Absent => "deleted",
             Probe::Foreign => "replaced",
         };
@@ -253,7 +253,7 @@ impl FileGuard {
         self.missing.dec();
         if losses.unrepaired.is_empty() {
             self.has_missing_files.store(false, Ordering::Relaxed);
-            tracing::warn!("no data file is waiting to be written back any more");
+            tracing::warn!("no more lost data files are waiting to be restored");
         }
     }
 
@@ -278,7 +278,7 @@ impl FileGuard {
         if self.has_missing_files() {
             tracing::error!(
                 %path, %error, unsaid,
-                "a lost data file can't be written back; remove the cause, and do not stop this node"
+                "a lost data file can't be restored; fix the cause, and do not stop this node"
             );
         } else {
             tracing::warn!(%path, %error, unsaid, "a data file can't be checked; check the disk and the permissions");
@@ -326,7 +326,12 @@ impl FileGuard {
             && let Some(unsaid) = self.failures.check()
         {
             let path = shown_path(path.display_path());
-            tracing::error!(path, %error, unsaid, "a file that this node has not written can't be set aside; move it away");
+            tracing::error!(
+                path,
+                %error,
+                unsaid,
+                "a file that this node did not write can't be moved aside; move it away"
+            );
         }
     }
 

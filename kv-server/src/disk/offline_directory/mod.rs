@@ -56,7 +56,7 @@ impl OfflineDirectory {
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         let not_usable = |what: &str| DirectoryError::Foreign(format!("{} {what}", shown_path(path)));
         if !exists(&path.join(IDENTITY_PATH))? {
-            return Err(not_usable(&format!("is no data directory of a node: it has no `{IDENTITY_PATH}`")));
+            return Err(not_usable(&format!("is not a node's data directory: it has no `{IDENTITY_PATH}`")));
         }
 
         let locked = DirectoryLock { _file: Arc::new(lock(&path.into())?) };
@@ -81,7 +81,7 @@ impl OfflineDirectory {
             })
         });
         let Some((node, record, first_map)) = bootstrapped else {
-            return Err(not_usable("is of a node that was in no cluster yet, and has no data; leave it out"));
+            return Err(not_usable("belongs to a node that never joined a cluster, and has no data; leave it out"));
         };
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);
 

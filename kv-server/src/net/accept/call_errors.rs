@@ -92,9 +92,9 @@ impl CallMonitor {
             // The call may still end by itself until shortly before the connection is closed.
             sleep(CLOSE_TIMEOUT - CLOSE_MARGIN).await;
             if is_stopping {
-                "the node stops; connect to another"
+                "the node is shutting down; connect to another node"
             } else {
-                "the connection has to make room for others; connect again"
+                "the connection is being closed to make room for others; reconnect"
             }
         };
 
@@ -104,7 +104,7 @@ impl CallMonitor {
         let mut response = tokio::select! {
             biased;
             response = response => response,
-            () = late => abandon(ErrorKind::Timeout, "the deadline passed before the node had an answer"),
+            () = late => abandon(ErrorKind::Timeout, "the deadline passed before the node could respond"),
             message = closed => abandon(ErrorKind::NoQuorum, message),
         };
 
@@ -162,7 +162,7 @@ impl CallMonitor {
         }
 
         if bounded_status(code, status.message(), detail).add_header(headers).is_err() {
-            tracing::error!(%status, "the detail of a failed call can't be written");
+            tracing::error!(%status, "can't encode the error details of a failed call");
         }
     }
 
@@ -187,7 +187,7 @@ pub(super) fn set_outcome_unknown(headers: &mut HeaderMap) {
 
     let error = error.with_outcome(Outcome::Unknown);
     if bounded_status(status.code(), &error.to_string(), error_to_wire(&error)).add_header(headers).is_err() {
-        tracing::error!(%status, "the detail of a failed call can't be written");
+        tracing::error!(%status, "can't encode the error details of a failed call");
     }
 }
 

@@ -117,7 +117,7 @@ impl PortListener {
                     if let Some(unsaid) = self.errors.check() {
                         tracing::warn!(
                             %error, unsaid,
-                            "a connection can't be accepted; if too many files are open, raise the limit (ulimit -n)"
+                            "can't accept a connection; if too many files are open, raise the limit (ulimit -n)"
                         );
                     }
                     sleep(ACCEPT_RETRY_DELAY).await;
@@ -133,13 +133,13 @@ impl PortListener {
             if let Some(unsaid) = self.full.check() {
                 tracing::warn!(
                     %from, unsaid,
-                    "the port is full and all its connections are in use: a new connection is refused"
+                    "rejected a new connection: the port is at its connection limit, and none is idle"
                 );
             }
             return None;
         };
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, %from, "nodelay can't be set on a connection");
+            tracing::debug!(%error, %from, "can't set TCP_NODELAY on a connection");
             return None;
         }
         let state = ConnectionState::open(&self.memory, Some(from));
@@ -227,7 +227,7 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
             io::ErrorKind::AddrInUse => {
                 (Trouble::Address, "; stop the process that uses it, or choose another address")
             }
-            io::ErrorKind::InvalidInput => (Trouble::Configuration, "; an address is host:port"),
+            io::ErrorKind::InvalidInput => (Trouble::Configuration, "; an address must be host:port"),
             io::ErrorKind::AddrNotAvailable if !matches!(what, "peers" | "clients") => {
                 (Trouble::Address, "; it is not an address of this machine: choose one that is")
             }

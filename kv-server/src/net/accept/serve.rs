@@ -106,7 +106,7 @@ async fn serve_one(server: Server, calls: CountedCalls, connection: Connection, 
 
     match served.await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(?error, "a connection has failed"),
-        Err(error) => tracing::debug!(%error, "a connection can't be written"),
+        Ok(Err(error)) => tracing::debug!(?error, "connection failed"),
+        Err(error) => tracing::debug!(%error, "can't write to a connection"),
     }
 }

@@ -145,7 +145,7 @@ impl SocketAcceptor {
 
         let wait = if self.port == Port::Http { HTTP_HANDSHAKE_QUEUE_TIMEOUT } else { HANDSHAKE_QUEUE_TIMEOUT };
         if timeout(wait, self.wait_for_handshake_slot()).await.is_err() {
-            self.record_failure(state, "too many handshakes wait; clients should keep their connections");
+            self.record_failure(state, "too many pending TLS handshakes; clients should reuse their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }
 
@@ -199,7 +199,7 @@ impl SocketAcceptor {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.failures.check() {
             let from = state.address().map(tracing::field::display);
-            tracing::warn!(port = self.port.name(), from, reason, unsaid, "a TLS handshake has failed");
+            tracing::warn!(port = self.port.name(), from, reason, unsaid, "TLS handshake failed");
         }
     }
 }
@@ -225,7 +225,7 @@ impl Socket {
         if let Some(opener) = self.tls_detector.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)
         {
-            opener.record_failure(state, "the caller speaks TLS, and this node runs without; see --tls-cert");
+            opener.record_failure(state, "the caller uses TLS, but this node has TLS off; see --tls-cert");
         }
     }
 }

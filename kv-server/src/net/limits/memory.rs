@@ -59,14 +59,17 @@ const DISCARDS_MAX: usize = 4_096;
 /// The refusal of a get whose value finds no room.
 pub(crate) fn no_memory_for_value() -> Error {
     Error::overloaded(
-        "too many long values wait to be sent; read faster, or ask for fewer at once",
+        "too many large values are waiting to be sent; read faster, or ask for fewer at once",
         RETRY_IMMEDIATELY_MS,
     )
 }
 
 /// The refusal of a request whose message or body finds no room.
 pub(crate) fn no_memory_for_request() -> Error {
-    Error::overloaded("open requests fill the memory for clients; send it again, and fewer at a time", RETRY_LATER_MS)
+    Error::overloaded(
+        "in-flight requests have used up the memory for clients; retry, with fewer at a time",
+        RETRY_LATER_MS,
+    )
 }
 
 /// A connection, as the port's limit sees it.
@@ -260,7 +263,7 @@ impl PortMemory {
         let closed = if stream.is_some() { "stream" } else { "connection" };
         if let Some(unsaid) = self.log_limit.check() {
             let bytes = usage.queued_bytes + usage.held_bytes;
-            tracing::warn!(from = ?usage.from, bytes, closed, unsaid, "a client does not read its answers");
+            tracing::warn!(from = ?usage.from, bytes, closed, unsaid, "a client is not reading its responses");
         }
         match stream {
             Some(queue) => {

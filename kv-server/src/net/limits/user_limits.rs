@@ -86,10 +86,12 @@ impl<C: Clock> UserRateLimiter<C> {
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
         let now = self.clock.now();
         if let Some(rate) = &self.operations {
-            rate.take(1, now).map_err(|ms| Error::overloaded("the user is at its limit of operations a second", ms))?;
+            rate.take(1, now)
+                .map_err(|ms| Error::overloaded("the user is at its limit of operations per second", ms))?;
         }
         if let Some(rate) = &self.bytes {
-            rate.take(bytes, now).map_err(|ms| Error::overloaded("the user is at its limit of bytes a second", ms))?;
+            rate.take(bytes, now)
+                .map_err(|ms| Error::overloaded("the user is at its limit of bytes per second", ms))?;
         }
         Ok(())
     }

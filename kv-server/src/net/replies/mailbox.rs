@@ -68,9 +68,9 @@ impl WatchLimits {
     pub(crate) fn new(scale_permille: usize, metrics: &Metrics) -> Arc<Self> {
         let limits = (shrunk_bytes(WATCHES_MAX, scale_permille), shrunk_bytes(FOLLOWED_MAX, scale_permille));
         metrics
-            .custom_gauge("kv_watches_max", "Limit of the open watches: above it new ones are refused.")
+            .custom_gauge("kv_watches_max", "Limit on open watches. Above it, new ones are rejected.")
             .set(limits.0 as f64);
-        let lost = "Times that a watch was told that no replica has its history any more.";
+        let lost = "Times that a watch was notified that no replica has its history any more.";
         Arc::new(Self {
             taken: Mutex::default(),
             limits,
@@ -85,12 +85,13 @@ impl WatchLimits {
         let (watches_max, followed_max) = self.limits;
         let refusal = if taken.0 >= watches_max {
             format!(
-                "the node is at its limit of {watches_max} watches; watch at another node, or join several into one"
+                "the node is at its limit of {watches_max} watches; use another node, or combine several watches \
+                 into one"
             )
         } else if taken.1 + shards > followed_max {
             format!(
-                "the watches of the node may follow {followed_max} shards in all, and this one needs {shards} more; watch \
-                 at another node, or keys within one hash tag"
+                "the node's watches may cover {followed_max} shards in total, and this one needs {shards} more; use \
+                 another node, or watch keys within one hash tag"
             )
         } else {
             *taken = (taken.0 + 1, taken.1 + shards);

@@ -135,7 +135,7 @@ impl ResponseSender {
             let connection = &self.queue.connection;
             let unsent = waiting.read_bytes + waiting.bytes + connection.held_bytes();
             if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.read_bytes + bytes) {
-                let refusal = Error::overloaded("too many long values wait to be sent; ask again a little later", 50);
+                let refusal = Error::overloaded("too many large values are waiting to be sent; retry shortly", 50);
                 result = answer_to_result(operation, Err(refusal));
             } else {
                 waiting.read_bytes += bytes;
@@ -275,7 +275,10 @@ impl StreamQueue for ResponseQueue {
     }
 
     fn close_unread(&self) {
-        self.clear(&mut lock(&self.waiting), Some(Status::resource_exhausted("the client does not read its answers")));
+        self.clear(
+            &mut lock(&self.waiting),
+            Some(Status::resource_exhausted("the client is not reading its responses")),
+        );
     }
 }
 
@@ -293,7 +296,7 @@ impl ResponseQueue {
             return;
         }
         if waiting.bytes + bytes > STREAM_UNREAD_BYTES_MAX {
-            return self.clear(waiting, Some(Status::resource_exhausted("the client does not read its answers")));
+            return self.clear(waiting, Some(Status::resource_exhausted("the client is not reading its responses")));
         }
         self.connection.add_queued(bytes);
         let count = results.len();

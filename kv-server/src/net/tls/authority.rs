@@ -151,7 +151,9 @@ impl Authority {
             Ok(name) => Ok(name.to_str().to_ascii_lowercase()),
             Err(_) => {
                 let text: String = text.chars().take(255).collect();
-                Err(config_error(format!("{text:?} is no host; write a DNS name or an IP address, without a port")))
+                Err(config_error(format!(
+                    "{text:?} is not a valid host; write a DNS name or an IP address, without a port"
+                )))
             }
         }
     }
@@ -178,7 +180,8 @@ impl Authority {
             return Ok(name);
         }
         Err(config_error(format!(
-            "{name:?} is no user; write 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, a letter or digit first, and not {NODE_NAME}"
+            "{name:?} is not a valid user name; write 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, a letter or \
+             digit first, and not {NODE_NAME}"
         )))
     }
 

@@ -102,8 +102,8 @@ impl TlsContext {
             .map_err(|error| explain(&name, &error))?;
         if let Some(missing) = [NODE_NAME, host].into_iter().find(|needed| !names(own, needed)) {
             return Err(format!(
-                "{name} does not name {missing}, so peers would refuse it; make one with `kv-server certificates DIR \
-                 --host {host}`"
+                "{name} does not name {missing}, so peers would refuse it; create one with `kv-server certificates \
+                 DIR --host {host}`"
             ));
         }
 

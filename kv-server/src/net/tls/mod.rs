@@ -68,7 +68,7 @@ impl NodeTls {
         if names(&self.keys().own, host) {
             self.client_host.get_or_init(|| host.to_owned());
         } else {
-            tracing::warn!(host, "the certificate lacks the host that clients are told; set --client-address");
+            tracing::warn!(host, "the certificate does not name the host advertised to clients; set --client-address");
         }
     }
 
@@ -79,7 +79,7 @@ impl NodeTls {
         let (what, time, advice) = match now {
             _ if valid.contains(&now) => return None,
             _ if now < *valid.start() => ("is not valid before", valid.start(), "check this machine's clock"),
-            _ => ("has expired at", valid.end(), "renew it, which needs no restart"),
+            _ => ("expired at", valid.end(), "renew it, which needs no restart"),
         };
         let time = humantime::format_rfc3339_seconds(*time);
         Some(format!("the node's certificate {what} {time}, so nobody can connect; {advice}"))
@@ -103,14 +103,14 @@ impl NodeTls {
         authority_days.set(first);
         if warns && own < WARNING_DAYS {
             let file = shown_path(&self.config.certificate);
-            tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires; renew it");
+            tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires soon; renew it");
         }
         for (authority, days) in authorities().filter(|(_, days)| warns && *days < WARNING_DAYS) {
             let authority = &authority.name;
             let file = shown_path(&self.config.authorities);
             tracing::warn!(
                 days_left = days.floor(), ?authority, %file,
-                "an authority's certificate expires; replace the authority, or drop it if it is no longer used"
+                "an authority's certificate expires soon; replace the authority, or drop it if it is no longer used"
             );
         }
         own.min(first) < WARNING_DAYS
@@ -160,7 +160,7 @@ impl NodeTls {
             let refused = self.invalid_reason();
             let is_first = !std::mem::replace(&mut was_refused, refused.is_some());
             if is_first && let Some(reason) = refused {
-                tracing::error!(reason, "the node is not ready, and hands its leaderships over");
+                tracing::error!(reason, "the node is not ready, and is transferring its leaderships");
             }
 
             sleep(RELOAD_INTERVAL).await;
@@ -172,10 +172,10 @@ impl NodeTls {
             match reloaded {
                 Ok(true) => {
                     warned = None;
-                    tracing::info!("the node uses its new certificate files");
+                    tracing::info!("reloaded the certificate files");
                 }
                 Err(reason) if failures % 60 == 2 => {
-                    tracing::warn!(%reason, "the certificate files can't be used; the node keeps those from before");
+                    tracing::warn!(%reason, "the certificate files can't be used; keeping the previous ones");
                 }
                 _ => {}
             }

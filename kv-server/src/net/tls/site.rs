@@ -61,7 +61,7 @@ impl SiteTls {
             // The first failure may lie between the replacements of the two files.
             failures += 1;
             if failures % 60 == 2 {
-                tracing::warn!(%reason, "the certificate files can't be used; the server keeps those from before");
+                tracing::warn!(%reason, "the certificate files can't be used; keeping the previous ones");
             }
         }
     }
@@ -72,7 +72,7 @@ impl SiteTls {
         if files != self.current.borrow().files {
             let (certificate, key) = files;
             self.current.replace(LoadedCertificate::new(certificate, key)?);
-            tracing::info!("the server uses its new certificate files");
+            tracing::info!("reloaded the certificate files");
         }
         Ok(())
     }

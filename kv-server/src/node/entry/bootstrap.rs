@@ -82,7 +82,7 @@ impl BootstrapDriver {
         if !self.bootstrapper.must_join() {
             return None;
         }
-        tracing::info!("the cluster exists without this data directory; the node joins it under a new id");
+        tracing::info!("the cluster already exists without this data directory; joining it under a new id");
         self.shared.identity.set_node(NodeId(0));
         let (config, own, entropy) = &*self.as_joiner;
         let joining = JoinDriver::begin(config, self.directory.successor(), *entropy, &self.shared, own);
@@ -142,7 +142,7 @@ impl BootstrapDriver {
                         } else {
                             addresses.with_likely_cause(reason)
                         };
-                        tracing::info!(%reason, "the cluster is not founded yet");
+                        tracing::info!(%reason, "the cluster is not bootstrapped yet");
                         self.shared.lifecycle.set_unready(Some(reason));
                     }
                     BootstrapOutput::Stop(sentence) => {

@@ -80,7 +80,7 @@ impl JoinDriver {
 
         shared.identity.set_incarnation(file.incarnation);
         if file.admittance.is_none() {
-            shared.lifecycle.set_unready(Some("the node asks the cluster to take it in".to_owned()));
+            shared.lifecycle.set_unready(Some("requesting to join the cluster".to_owned()));
         }
         let incarnation = id_to_wire(file.incarnation.0);
         let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
@@ -96,9 +96,8 @@ impl JoinDriver {
     pub(super) fn start(&self) {
         let addresses = self.seed_addresses.clone();
         let request = self.request.clone();
-        self.shared.spawn("the request to join", |shared| async move {
-            join_with_retries(&shared, &addresses, &request).await
-        });
+        self.shared
+            .spawn("the join request", |shared| async move { join_with_retries(&shared, &addresses, &request).await });
     }
 
     /// Stores the answer. True if it is one, and is on the disk.
@@ -156,7 +155,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
                     return shared.inbox.push(Event::Admitted(Box::new(admittance)));
                 }
-                Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
+                Ok(false) => drop(reasons.insert(address, "it responded, but this node's disk is full".to_owned())),
                 Err(failure) => return shared.stop.fail_with(failure),
             },
             Err(error) if has_peer_list && NoChangeReason::is_address_in_use(error.message()) => {
@@ -167,11 +166,11 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
             }
             // A further member keeps asking instead, because its end would stop the members that serve.
             Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() => {
-                let sentence = format!("the cluster does not take this node: {}", error.message());
+                let sentence = format!("the cluster rejected this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
             }
             Err(error) if error.message() == UNKNOWN_CALL => {
-                let advice = "--peers and --join need the address for peers, which `kv node list` shows under PEERS";
+                let advice = "--peers and --join need the peer address, which `kv node list` shows under PEERS";
                 reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
             }
             Err(error) => drop(reasons.insert(address, without_quoted_reasons(error.message()))),

@@ -69,7 +69,7 @@ impl Membership {
             "runs only with that host's whole directory as --data; put it back. If the first member's part is lost, replace the \
              host, and keep this directory until `kv status` shows all shards whole"
         };
-        let message = format!("{} is of node {} on host {host}, and {advice}", shown_path(directory), self.node);
+        let message = format!("{} belongs to node {} on host {host}, and {advice}", shown_path(directory), self.node);
         if is_there { Ok(()) } else { Err(Failure::new(Trouble::DataDirectory, message)) }
     }
 

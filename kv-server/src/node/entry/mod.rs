@@ -57,13 +57,13 @@ impl ClusterEntry {
                  this node an empty directory",
             ),
             (Some(identity), None) if identity.record.is_none() && joins => wrong(&format!(
-                "takes part in the founding of a cluster as node {node}; start it with the same --peers and --peer, or \
-                 --node {node} and --cluster, as before; or give the node that joins an empty directory",
+                "is taking part in the bootstrap of a cluster as node {node}; start it with the same --peers and \
+                 --peer, or --node {node} and --cluster, as before; or give the node that joins an empty directory",
                 node = identity.node
             )),
             (None, None) if joins && config.node != NodeId(0) => Err(Failure::new(
                 Trouble::Configuration,
-                "the cluster gives an id to a node that joins it; leave --node out",
+                "the cluster assigns the id of a joining node; leave --node out",
             )),
 
             (_, Some(_)) => JoinDriver::begin(config, directory, entropy, shared, own).map(Self::Joining),

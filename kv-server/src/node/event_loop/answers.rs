@@ -61,7 +61,7 @@ impl ResponseDispatcher {
     pub(super) fn reply(&mut self, request: RequestId, result: Result<Answer, Error>, now: Time) {
         match self.pending.take(request) {
             Some(pending) => self.answer(pending, result, now),
-            None => tracing::error!(%request, ?result, "a request was answered that nobody waits for"),
+            None => tracing::error!(%request, ?result, "got a response to a request that nobody is waiting for"),
         }
     }
 

@@ -24,9 +24,6 @@ pub(super) fn acknowledge(answer: Answer, guard: &FileGuard) -> Result<Answer, E
 }
 
 fn refusal() -> Error {
-    Error::not_applied(
-        ErrorKind::NoQuorum,
-        "the node takes no writes while it repairs lost data files; see `kv doctor`",
-    )
-    .with(|detail| detail.retry_after_ms = Some(RETRY_MS))
+    Error::not_applied(ErrorKind::NoQuorum, "the node rejects writes while it repairs lost data files; see `kv doctor`")
+        .with(|detail| detail.retry_after_ms = Some(RETRY_MS))
 }

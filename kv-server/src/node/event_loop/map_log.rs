@@ -13,7 +13,7 @@ use crate::admin::settings;
 pub(super) fn publish_settings(now: &ClusterSettings, map: &ShardMap, published: &watch::Sender<ClusterSettings>) {
     if published.borrow().version() != now.version() {
         let changes = settings::changes(&published.borrow(), now, map).join("; ");
-        tracing::info!(changes, "the node goes by new settings of the cluster");
+        tracing::info!(changes, "applied new cluster settings");
         published.send_replace(*now);
     }
 }
@@ -29,7 +29,13 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
             let other_zone = &other.zone;
             let node = node.node;
             let other = other.node;
-            tracing::warn!(%node, ?zone, %other, ?other_zone, "two zones differ only in spelling, and count as two");
+            tracing::warn!(
+                %node,
+                ?zone,
+                %other,
+                ?other_zone,
+                "two zones differ only in spelling, but count as separate zones"
+            );
             break;
         }
     }
@@ -50,7 +56,7 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
     }
 
     for row in map.shards.iter().filter(|row| before.row(row.shard).is_none()) {
-        tracing::info!(shard = %row.shard, "a split has made a new shard");
+        tracing::info!(shard = %row.shard, "a split created a new shard");
     }
 }
 
@@ -62,7 +68,7 @@ fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription)
         if *node == own {
             tracing::warn!(?zone, ?zone_before, weight, weight_before, "--zone or --weight has changed this node");
         } else {
-            tracing::info!(%node, ?zone, ?zone_before, weight, weight_before, "a node has another zone or weight");
+            tracing::info!(%node, ?zone, ?zone_before, weight, weight_before, "a node's zone or weight changed");
         }
     }
     // The map of the founding has no addresses for clients.
@@ -75,13 +81,15 @@ fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription)
 fn log_member_state(node: NodeId, before: Standing, now: Standing) {
     match (before, now) {
         _ if before == now => {}
-        (_, Standing::Dead) => tracing::warn!(%node, "a node is declared dead; its replicas are made anew on others"),
+        (_, Standing::Dead) => {
+            tracing::warn!(%node, "a node was declared dead; its replicas will be rebuilt on other nodes")
+        }
         (_, Standing::Draining) => tracing::info!(%node, "a node is being drained"),
         (_, Standing::Leaving) => tracing::info!(%node, "a node is being removed"),
         (_, Standing::Removed) => tracing::info!(%node, "a node was removed from the cluster"),
         (Standing::Dead, _) => tracing::info!(%node, "a node that was declared dead is back"),
         (Standing::Filling, _) => tracing::info!(%node, "a node has its share of the replicas"),
-        (_, Standing::Active | Standing::Filling) => tracing::info!(%node, "a node takes replicas again"),
+        (_, Standing::Active | Standing::Filling) => tracing::info!(%node, "a node accepts replicas again"),
     }
 }
 

@@ -364,16 +364,19 @@ impl EventLoop {
         let OpenedNode { node, outputs, id, cluster } = opened;
         self.open = None;
         self.shared.identity.set_node(id);
-        tracing::info!(cluster = %cluster.id, "the node begins");
+        tracing::info!(cluster = %cluster.id, "starting the node");
         let life = self.shared.peering.starts.cluster_incarnation();
         if life.number > 0 {
-            tracing::info!(%life, "the cluster was recovered by `kv-server recover`, and this node goes on from that");
+            tracing::info!(
+                %life,
+                "the cluster was recovered by `kv-server recover`, and this node continues from the recovered state"
+            );
         }
         // The id is set before the map is published, because a further member of the host needs it once it sees the
         // map.
         self.shared.identity.set_cluster(cluster);
         self.apply_map(node.map().clone());
-        self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));
+        self.shared.lifecycle.set_unready(Some("loading the replicas' state".to_owned()));
         self.node = Some(node);
         self.readiness = Readiness::new(clock::now());
         self.outputs.extend(outputs);
@@ -473,7 +476,7 @@ impl EventLoop {
     }
 
     fn require_level(&self, level: Level) {
-        tracing::info!(%level, "peers need a build of this level");
+        tracing::info!(%level, "peers must run a version that supports this level");
         self.peers.require_level(level);
     }
 

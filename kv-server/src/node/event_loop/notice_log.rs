@@ -32,26 +32,26 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
     match notice {
         Notice::Role { shard, leads: true, term, .. } => tracing::info!(%shard, %term, "this node leads a shard"),
         Notice::Role { shard, term, leader, .. } => {
-            tracing::debug!(%shard, %term, leader = leader.map(|node| node.0), "a shard has another leader");
+            tracing::debug!(%shard, %term, leader = leader.map(|node| node.0), "a shard's leader changed");
         }
 
         Notice::Quarantined { shard, reason } => {
-            tracing::error!(%shard, %reason, "a replica is out of service until the node is started again");
+            tracing::error!(%shard, %reason, "a replica is out of service until the node is restarted");
         }
         Notice::ReplicaCreated { shard, replica } => {
-            tracing::info!(%shard, %replica, "a replica is created here");
+            tracing::info!(%shard, %replica, "created a replica on this node");
         }
         Notice::ReplicaRemoved { shard, replica } => {
-            tracing::info!(%shard, %replica, "a replica was removed from its shard, and is deleted here");
+            tracing::info!(%shard, %replica, "a replica was removed from its shard; deleting it from this node");
         }
 
-        Notice::Verified { shard, index } => tracing::debug!(%shard, %index, "a replica has proven its state"),
+        Notice::Verified { shard, index } => tracing::debug!(%shard, %index, "a replica verified its state"),
         Notice::StateLost { shard, reason } => {
-            tracing::warn!(%shard, %reason, "a replica takes its state from a peer");
+            tracing::warn!(%shard, %reason, "a replica is fetching its state from a peer");
         }
         Notice::MarkSkipped { shard, index } => {
             metrics.mark_skipped(*shard);
-            tracing::debug!(%shard, %index, "a replica was too busy with a checkpoint for a mark");
+            tracing::debug!(%shard, %index, "a replica skipped a mark because it was busy with a checkpoint");
         }
         Notice::Diverged { shard, index, own, majority, held_by } => {
             metrics.state_replaced(*shard);
@@ -70,7 +70,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
             );
         }
         Notice::DisputeResolved { shard } => {
-            tracing::warn!(%shard, "a majority agrees with the replica's state: it serves again");
+            tracing::warn!(%shard, "a majority agrees with the replica's state: it is serving again");
         }
 
         Notice::Refused { from, shard, reason } => {
@@ -83,7 +83,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         }
 
         Notice::RolledBack { leader, shard } => {
-            tracing::error!(%leader, %shard, "the log lacks entries that this node has acknowledged to a leader");
+            tracing::error!(%leader, %shard, "the log is missing entries that this node has acknowledged to a leader");
         }
 
         Notice::WritesHeld { micros, is_for_backup } => metrics.snapshots.writes_held(*micros, *is_for_backup),
@@ -93,22 +93,22 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         }
 
         Notice::LogStalled => {
-            tracing::error!("the log's disk does not answer; leaderships are handed over");
+            tracing::error!("the log's disk is unresponsive; transferring leaderships");
         }
-        Notice::LogResumed => tracing::info!("the log's disk answers again"),
+        Notice::LogResumed => tracing::info!("the log's disk is responsive again"),
         Notice::Slow(reason) => {
-            tracing::warn!(%reason, "most of its partners find this node slow; leaderships are handed over");
+            tracing::warn!(%reason, "most of this node's partners find it slow; transferring leaderships");
         }
-        Notice::Recovered => tracing::info!("this node keeps up with its partners again, and takes leaderships"),
+        Notice::Recovered => tracing::info!("this node is keeping up with its partners again, and accepts leaderships"),
         Notice::DiskLow { free_bytes } => {
             tracing::error!(
                 free_bytes,
-                "puts are refused: the space that is left on the disk is kept for deletes, and for the merges that \
+                "puts are refused: the remaining disk space is reserved for deletes, and for the compactions that \
                  free deleted keys; delete keys or enlarge the disk"
             );
         }
         Notice::DiskEnough { free_bytes } => {
-            tracing::info!(free_bytes, "there is space again on the disk; puts are taken");
+            tracing::info!(free_bytes, "the disk has free space again; accepting puts");
         }
     }
 }

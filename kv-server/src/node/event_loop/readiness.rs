@@ -77,7 +77,7 @@ impl Readiness {
         let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
         let unready = match serves_not.or_else(lags) {
             Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
-            None => (!has_addresses).then(|| "the map lacks addresses of nodes".to_owned()),
+            None => (!has_addresses).then(|| "the map is missing node addresses".to_owned()),
         };
         self.has_been_ready |= unready.is_none();
         unready
@@ -97,11 +97,11 @@ fn problem(shard: &ShardStatus) -> Option<&'static str> {
     if shard.quarantined {
         Some("is out of service")
     } else if !shard.live {
-        Some("has not proven its state yet")
+        Some("has not verified its state yet")
     } else if shard.disputed {
         Some("disagrees with others about its state, and no majority agrees")
     } else if shard.leader.is_none() {
-        Some("knows no leader")
+        Some("has no known leader")
     } else {
         None
     }

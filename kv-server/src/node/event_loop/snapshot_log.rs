@@ -11,13 +11,13 @@ pub(super) fn log_snapshot(to: NodeId, message: &PeerMessage) {
             let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
             let index = manifest.index;
             let files = manifest.files.len();
-            tracing::debug!(%shard, %to, %index, base, files, bytes, "the node offers a snapshot");
+            tracing::debug!(%shard, %to, %index, base, files, bytes, "offering a Raft snapshot");
         }
         PeerMessage::SnapshotChunk { shard, file: 0, offset: 0, .. } => {
-            tracing::info!(%shard, %to, "the node begins to send a whole shard");
+            tracing::info!(%shard, %to, "starting to send a Raft snapshot of a whole shard");
         }
         PeerMessage::SnapshotEnd { shard, complete, .. } => {
-            tracing::debug!(%shard, from = %to, complete, "the node ends the stream of a snapshot");
+            tracing::debug!(%shard, from = %to, complete, "ending a Raft snapshot stream");
         }
         _ => {}
     }

@@ -61,7 +61,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
         match membership::send_join(&shared, contact, request.clone(), RESPONSE_TIMEOUT).await {
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {
-                    tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");
+                    tracing::info!(%contact, "no known peer responds; using the shard map from a configured address");
                     // The operator configured this address, so the core can trust the map as if it came from the meta
                     // shard.
                     let message = PeerMessage::MapTell(map);
@@ -72,7 +72,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 return shared.stop.retire(Failure::new(Trouble::DataDirectory, error.message()));
             }
-            Err(error) => tracing::debug!(%contact, %error, "no known peer answers, nor does a configured address"),
+            Err(error) => tracing::debug!(%contact, %error, "no known peer or configured address responds"),
         }
     }
 }

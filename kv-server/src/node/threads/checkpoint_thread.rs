@@ -52,9 +52,9 @@ pub(crate) fn start(
 ) -> std::io::Result<JoinHandle<()>> {
     let written = metrics.custom_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
     let unverified =
-        metrics.custom_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
-    let compaction_headroom =
-        metrics.custom_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
+        metrics.custom_gauge("kv_replicas_unproven", "Replicas whose files have not been read since startup.");
+    let compaction_headroom = metrics
+        .custom_gauge("kv_disk_merge_bytes", "Free bytes that a compaction (merge) of the largest replica may need.");
     let measure = move |worker: &Worker, events: &[CheckpointEvent]| {
         unverified.set(worker.unverified_replicas() as f64);
         for event in events {

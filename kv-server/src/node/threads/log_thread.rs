@@ -46,7 +46,7 @@ pub(crate) fn start(
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 let failure = Failure::from(error);
-                shared.stop.fail_with(Failure { message: format!("the log can't go on: {failure}"), ..failure });
+                shared.stop.fail_with(Failure { message: format!("the log failed: {failure}"), ..failure });
             }
             Err(panic) => shared.stop.panicked("the log thread", panic.as_ref()),
         }
@@ -115,7 +115,8 @@ fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &
     {
         tracing::warn!(
             shards = shards.len(), %first,
-            "the repair of the log waits for checkpoints of these shards; each needs a majority of its replicas, and disk space"
+            "the log repair is waiting for checkpoints of these shards; each needs a majority of its replicas, and \
+             disk space"
         );
     }
     shared.inbox.push(Event::Input(Input::VacateLog(shards)));
@@ -132,14 +133,17 @@ fn prepare(log: &mut Log<GuardedLog>, slow: &SlowStepLogger, is_disk_full: &mut 
         Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => {
             *is_disk_full = true;
             if !was_disk_full {
-                tracing::warn!(%error, "no room for the next log segment; the node stops when this one is full");
+                tracing::warn!(
+                    %error,
+                    "no free space for the next log segment; the node will stop when the current one is full"
+                );
             }
             Ok(())
         }
         Ok(is_waiting) => {
             *is_disk_full = was_disk_full && !is_waiting;
             if was_disk_full && is_waiting {
-                tracing::info!("there is room again for the next log segment");
+                tracing::info!("there is free space for the next log segment again");
             }
             Ok(())
         }

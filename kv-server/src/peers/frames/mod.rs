@@ -29,7 +29,7 @@ use crate::net::{dial::PingFrequency, limits::connection_state::ConnectionState}
 /// The first bytes of a framed peer connection. The first byte alone distinguishes it from HTTP and TLS.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
 /// The error message for a connection that is closed because its keepalive timed out.
-pub(super) const KEEPALIVE_TIMED_OUT: &str = "the peer gives no sign of life";
+pub(super) const KEEPALIVE_TIMED_OUT: &str = "the peer is unresponsive";
 
 const LENGTH_BYTES: usize = 4;
 /// Number of bytes reserved when the read buffer is nearly full. Decoded messages share the buffer they arrived in and
@@ -231,7 +231,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
         let mut preface = [0; PREFACE.len()];
         stream.read_exact(&mut preface).await.map_err(io_error_status)?;
         if preface != PREFACE {
-            return Err(Status::invalid_argument("the connection begins neither with HTTP/2 nor with frames"));
+            return Err(Status::invalid_argument("the connection uses neither HTTP/2 nor the framed protocol"));
         }
         state.count_complete(PREFACE.len());
         // The handshake must be the first frame, so no empty frames are allowed yet.
@@ -275,7 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
     pub(super) async fn answer(&mut self, envelope: &v1::Envelope) -> Result<(), Status> {
         self.last_keepalive = Instant::now();
         let written = timeout(CALLEE.tick, write(&mut self.stream, &mut Vec::new(), envelope)).await;
-        written.unwrap_or_else(|_| Err(Status::unavailable("the peer does not read")))
+        written.unwrap_or_else(|_| Err(Status::unavailable("the peer is not reading")))
     }
 }
 

@@ -108,7 +108,7 @@ impl PeerContacts {
         lock(&self.refused_by).remove(&peer);
         let was_absent = lock(&self.outages).remove(&peer).is_some();
         if lock(&self.reached).insert(peer) || was_absent {
-            tracing::info!(%peer, address, "a peer is reached");
+            tracing::info!(%peer, address, "connected to a peer");
         }
     }
 
@@ -125,10 +125,10 @@ impl PeerContacts {
         match self.update_outage(failure, addresses, is_expected, now) {
             FailureLogLevel::Silent => {}
             FailureLogLevel::Info => {
-                tracing::info!(%peer, address, reason, "a peer is not reached; the node keeps trying")
+                tracing::info!(%peer, address, reason, "not connected to a peer yet; the node keeps retrying")
             }
             FailureLogLevel::Warning => {
-                tracing::warn!(%peer, address, reason, "a peer can't be reached; the node keeps trying");
+                tracing::warn!(%peer, address, reason, "a peer can't be reached; the node keeps retrying");
             }
         }
     }
@@ -196,7 +196,7 @@ impl PeerContacts {
     /// logged.
     pub(crate) fn log_refusal_by_peer(&self, peer: NodeId, reason: &str) {
         if lock(&self.refused_by).insert(peer, reason.to_owned()).is_none_or(|before| before != reason) {
-            tracing::error!(%peer, reason, "a peer refuses this node");
+            tracing::error!(%peer, reason, "a peer rejected this node");
         }
     }
 
@@ -204,9 +204,9 @@ impl PeerContacts {
     /// `grace_micros`.
     pub(crate) fn record_refused_caller(&self, from: u64, reason: &str, grace_micros: u64, now: Time) {
         if self.should_log_refusal(from, reason, grace_micros, now) {
-            tracing::warn!(from, reason, "a node is refused");
+            tracing::warn!(from, reason, "rejected a node");
         } else {
-            tracing::debug!(from, reason, "a greeting is not accepted");
+            tracing::debug!(from, reason, "rejected a handshake");
         }
     }
 

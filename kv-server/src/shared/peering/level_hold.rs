@@ -40,7 +40,7 @@ impl LevelHold {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
         let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);
         if has_risen && self.holds() {
-            tracing::warn!("the cluster's level has risen while this node was away, so --hold-level has no effect");
+            tracing::warn!("the cluster's level was raised while this node was away, so --hold-level has no effect");
             self.release();
         }
         has_risen

@@ -29,7 +29,7 @@ impl RefusedMessages {
         let label = reason.label();
         metrics.peer_message_refused(label);
         if let Some(unnamed) = self.log_limit.check() {
-            tracing::warn!(%from, %reason, label, %what, unnamed, "a message of a peer was refused");
+            tracing::warn!(%from, %reason, label, %what, unnamed, "rejected a message from a peer");
         }
     }
 
@@ -48,7 +48,7 @@ impl RefusedMessages {
         }
         let label = reason.label();
         metrics.peer_message_refused(label);
-        tracing::debug!(%from, %reason, label, %what, "a message of a peer does not fit this node's map");
+        tracing::debug!(%from, %reason, label, %what, "a message from a peer does not match this node's shard map");
     }
 
     fn has_lasted(&self, from: NodeId, map: MapVersion, now: Time) -> bool {

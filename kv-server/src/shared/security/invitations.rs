@@ -29,7 +29,7 @@ impl Invitations {
         hosts.retain(|known, until| *until > now && *known != host);
         if hosts.len() >= HOSTS_MAX {
             return Err(Error::overloaded(
-                format!("{HOSTS_MAX} hosts are invited; each invitation ends after an hour"),
+                format!("{HOSTS_MAX} hosts are already invited; each invitation expires after an hour"),
                 60_000,
             ));
         }

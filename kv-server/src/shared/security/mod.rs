@@ -73,7 +73,7 @@ impl Security {
         self.metrics.denied(port.name());
         if let Some(unsaid) = self.denials.check() {
             let from = line.from.map(tracing::field::display);
-            tracing::warn!(port = port.name(), from, reason, unsaid, "a call is denied");
+            tracing::warn!(port = port.name(), from, reason, unsaid, "denied a call");
         }
         self.audit.record_refusal(|| line, "denied", reason);
     }

@@ -79,8 +79,10 @@ impl KnownUsers {
             meters.insert(user.id, kept.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits, NodeClock))));
         }
         match users.version() {
-            0 => tracing::warn!("the file `users` is damaged; the node admits nobody until it has the users again"),
-            version => tracing::info!(version, users = users.iter().count(), "the node decides by this table of users"),
+            0 => tracing::warn!(
+                "the file `users` is corrupt; the node rejects all users until it has the user table again"
+            ),
+            version => tracing::info!(version, users = users.iter().count(), "applied a user table"),
         }
         self.enforced.send_replace(Some(users));
     }

@@ -78,7 +78,8 @@ impl ClusterView {
             Some(last) => last.followed_by(map),
             None => CheckedMap::new(map),
         };
-        let checked = checked.inspect_err(|error| tracing::error!(%error, "the node's own map is not published"));
+        let checked = checked
+            .inspect_err(|error| tracing::error!(%error, "the node's own shard map is invalid, and was not published"));
         let map = Arc::new(checked.ok()?);
         self.map.send_replace(Some(Arc::clone(&map)));
         Some(map)

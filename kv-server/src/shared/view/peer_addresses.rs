@@ -41,7 +41,10 @@ impl PeerAddresses {
         if self.loopback_advice.get().is_some() || !self.configured.iter().any(|address| has_machine_name(address)) {
             return self.with_known_cause(reason);
         }
-        format!("{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1")
+        format!(
+            "{reason}; if this persists while all nodes are running, check that no /etc/hosts maps a node's name \
+             to 127.0.1.1"
+        )
     }
 
     /// Appends troubleshooting advice to `reason` if this node's own host name resolves to loopback.

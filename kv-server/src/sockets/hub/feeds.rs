@@ -128,7 +128,7 @@ impl Hub {
         }
         if is_at_limit() {
             return Err(Failure::overloaded(format!(
-                "the server follows {limit} rooms; try again, or at another server"
+                "the server is at its limit of {limit} rooms; try again, or use another server"
             )));
         }
 

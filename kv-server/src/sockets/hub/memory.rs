@@ -65,7 +65,7 @@ impl Hub {
                 break;
             }
             used -= socket.memory.used();
-            socket.close(CloseCode::SERVICE_OVERLOAD, "the server needs the memory of this socket; connect again");
+            socket.close(CloseCode::SERVICE_OVERLOAD, "the server closed this socket to free memory; reconnect");
         }
     }
 }

@@ -225,7 +225,7 @@ impl Hub {
         self.refusals.update(|count| count + 1);
         let limit = if user.is_empty() { &self.anonymous_log } else { &self.user_log };
         if let Some(suppressed) = limit.check() {
-            tracing::info!(%address, user, reason, suppressed, "the server has refused a socket or a call");
+            tracing::info!(%address, user, reason, suppressed, "rejected a socket or a call");
         }
     }
 

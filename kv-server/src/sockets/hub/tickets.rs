@@ -89,7 +89,9 @@ impl Ticket {
             Failure::new(ErrorKind::Unavailable, "the server can't read tickets now, and its log says why; try again")
         })?;
         let entry = entry.ok_or_else(|| match text.starts_with("kv_") {
-            true => Failure::denied("this is a user's token, which no page may have; issue a ticket with `kv ticket`"),
+            true => Failure::denied(
+                "this is a user's token, which must not be given to a web page; issue a ticket with `kv ticket`",
+            ),
             false => Failure::denied("the ticket is unknown, expired or revoked; get a new one"),
         })?;
 
@@ -178,7 +180,7 @@ impl Hub {
                     }
                 }
                 Err(error) => {
-                    self.log_error("the watch of the tickets can't start", &error);
+                    self.log_error("can't start watching tickets", &error);
                     self.can_read_tickets.set(self.can_read_any_ticket().await);
                 }
             }
@@ -213,7 +215,7 @@ impl Hub {
             Ok(Event::HistoryLost | Event::Synced) => self.notify_all(),
             Ok(_) => {}
             Err(error) => {
-                self.log_error("the watch of the tickets fails", &error);
+                self.log_error("the ticket watch failed", &error);
                 self.notify_all();
             }
         }

@@ -57,7 +57,7 @@ impl User {
     pub(crate) fn admit_call(&self, bytes: usize) -> Result<()> {
         for (rate, unit) in self.rates() {
             if let Some(pause) = rate.delay() {
-                let message = format!("the user is at its limit of {} {unit} a second; slow down", rate.per_sec);
+                let message = format!("the user is at its limit of {} {unit} per second; slow down", rate.per_sec);
                 return Err(Failure::overloaded(message).with_retry_after(pause));
             }
         }

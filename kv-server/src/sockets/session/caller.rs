@@ -157,13 +157,13 @@ impl Caller {
             // The ticket is not at fault, and a page's loops must outlast the operator's repair.
             ErrorKind::Denied => {
                 failure.kind = ErrorKind::Unavailable;
-                "the cluster does not allow this to the socket server's own user; check that user's rights and token"
+                "the socket server's own user is not allowed to do this; check that user's rights and token"
             }
             ErrorKind::DiskFull => "the cluster has no disk space for this; try again later",
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Timeout => "the cluster can't serve this now",
-            _ => "the cluster has failed to serve this; the socket server's log says why",
+            _ => "the cluster failed to serve this; the socket server's log says why",
         };
-        self.hub.log_error("the cluster has failed a call", &failure.message);
+        self.hub.log_error("a call to the cluster failed", &failure.message);
         failure.message = cause.to_owned();
         failure
     }

@@ -99,7 +99,7 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
 
     let limit = caller.limits.open_calls;
     if caller.open_calls.used() >= limit {
-        return Err(Failure::overloaded(format!("the socket has {limit} open calls; wait for their answers")));
+        return Err(Failure::overloaded(format!("the socket has {limit} open calls; wait for their responses")));
     }
 
     let call = if may_chain { chains::append(caller, id, call) } else { call };

@@ -62,7 +62,7 @@ pub(super) fn run_after(
 
         // The calls of an ended ticket have little time to finish, which a long chain would exceed.
         if caller.socket.ending().is_some() {
-            return Err(Failure::new(ErrorKind::Unavailable, "the socket closes; send the write on a new one"));
+            return Err(Failure::new(ErrorKind::Unavailable, "the socket is closing; send the write on a new one"));
         }
 
         let time_left = deadline.checked_duration_since(Instant::now()).ok_or_else(Failure::timeout)?;
@@ -99,6 +99,6 @@ fn is_settled(result: &Result<Value>, is_backend: bool) -> bool {
 fn not_attempted_error() -> Failure {
     Failure::new(
         ErrorKind::Unavailable,
-        "the write was not tried: the one that it follows has failed, or is not the socket's latest; send it again",
+        "the write was not attempted: the write that it follows failed, or is not the socket's latest; send it again",
     )
 }

@@ -55,7 +55,7 @@ impl Connection {
         let message = match ready!(self.0.poll_next_unpin(context)) {
             Some(Ok(message)) if !message.is_close() => message,
             Some(Err(Error::PayloadTooLong { .. })) => {
-                return Poll::Ready(Err(CloseReason::ByServer(CloseCode::MESSAGE_TOO_BIG, "the request is too long")));
+                return Poll::Ready(Err(CloseReason::ByServer(CloseCode::MESSAGE_TOO_BIG, "the request is too large")));
             }
             _ => return Poll::Ready(Err(CloseReason::ByClient)),
         };

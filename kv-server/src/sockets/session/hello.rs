@@ -42,7 +42,7 @@ pub(super) async fn handshake(
             ErrorKind::Denied | ErrorKind::Invalid => {
                 CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "hello was refused")
             }
-            _ => CloseReason::ByServer(CloseCode::SERVICE_OVERLOAD, "hello has failed; connect again"),
+            _ => CloseReason::ByServer(CloseCode::SERVICE_OVERLOAD, "hello failed; connect again"),
         };
         super::log_refusal(admitted, &failure.message);
         connection.send(Message::text(id.answer(&Err(failure))));

@@ -137,7 +137,7 @@ impl Session {
         if now - self.last_received >= IDLE_TIMEOUT {
             return Poll::Ready(CloseReason::ByServer(
                 CloseCode::GOING_AWAY,
-                "the socket was silent or blocked for a minute",
+                "the socket was unresponsive or blocked for a minute",
             ));
         }
 
@@ -241,5 +241,5 @@ async fn leave(caller: Rc<Caller>) {
     while caller.socket.blocked_since.get().is_some() && answered.elapsed() < FINAL_FLUSH_TIMEOUT {
         sleep(DRAIN_POLL_INTERVAL).await;
     }
-    caller.socket.close(CloseCode::SERVICE_RESTART, "the server stops; connect to another");
+    caller.socket.close(CloseCode::SERVICE_RESTART, "the server is shutting down; connect to another");
 }

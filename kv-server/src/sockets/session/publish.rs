@@ -220,7 +220,7 @@ async fn check_window(publish: &Publish) -> Result<()> {
     if publish.dedup_window().await? >= DEDUP_WINDOW_MIN {
         return Ok(());
     }
-    Err(Failure::invalid("the topic may have forgotten the first attempt; give it a dedup_window of 2m or more"))
+    Err(Failure::invalid("the topic may no longer deduplicate the first attempt; give it a dedup_window of 2m or more"))
 }
 
 /// Binds an id to its user, so that nobody can suppress another's message. A user's name has no line break.

@@ -28,7 +28,7 @@ impl Sink {
         if let Some(path) = &file {
             // A pipe would block here, and its reader would see an end after each write.
             if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
-                return Err(io::Error::other("it is no regular file; name a file, or `stdout`"));
+                return Err(io::Error::other("it is not a regular file; name a file, or `stdout`"));
             }
             open(path)?;
         }
@@ -43,7 +43,10 @@ impl Sink {
             None => io::stdout().write_all(lines.as_bytes()),
         };
         if let (Err(error), false) = (&written, self.is_failing) {
-            tracing::warn!(%error, "the audit log can't be written; its lines are lost and counted until it can");
+            tracing::warn!(
+                %error,
+                "the audit log can't be written; lines are dropped and counted until writing succeeds again"
+            );
         }
         self.is_failing = written.is_err();
         written.is_ok()

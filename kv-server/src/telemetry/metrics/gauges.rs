@@ -17,61 +17,59 @@ use crate::{
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
 const NODE_GAUGES: [Row<Report>; 22] = [
-    ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
+    ("kv_ready", "1 if the node accepts traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| {
         bool_to_f64(report.is_distant)
     }),
-    ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
-    ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
+    ("kv_inbox_events", "Events queued for the event loop.", |report| report.inbox_events as f64),
+    ("kv_requests_outstanding", "Requests accepted and not yet answered.", |report| report.requests_outstanding as f64),
     ("kv_unread_bytes", "Bytes of responses that clients have not read.", |report| report.unread_bytes as f64),
     ("kv_asking_bytes", "Bytes of open calls and incomplete messages.", |report| report.request_bytes as f64),
-    ("kv_peer_queue_messages", "Messages to peers that wait for their connections.", |report| {
-        report.peer_queue_messages as f64
-    }),
-    ("kv_disk_full", "1 if the node refuses puts, to keep its free space for deletes and merges.", |report| {
+    ("kv_peer_queue_messages", "Messages queued on peer connections.", |report| report.peer_queue_messages as f64),
+    ("kv_disk_full", "1 if the node refuses puts, to reserve its free space for deletes and compaction.", |report| {
         report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.disk_full))
     }),
-    ("kv_log_stalled", "1 if the log's disk does not answer.", |report| {
+    ("kv_log_stalled", "1 if the log's disk is unresponsive.", |report| {
         report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.log_stalled))
     }),
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
-    ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
+    ("kv_disk_room_bytes", "Bytes of additional data that the disk can hold.", |report| {
         report.node.as_ref().map_or(0.0, |node| node.usable_free_bytes as f64)
     }),
     (
         "kv_cluster_node_failures_tolerated",
-        "Further nodes that may fail before a shard loses its majority.",
+        "Additional nodes that may fail before a shard loses its majority.",
         |report| report.tolerance.node_failures as f64,
     ),
     (
         "kv_cluster_zone_failures_tolerated",
-        "Further zones that may fail before a shard loses its majority.",
+        "Additional zones that may fail before a shard loses its majority.",
         |report| report.tolerance.zone_failures as f64,
     ),
-    (
-        "kv_cluster_backup_age_seconds",
-        "At the leader of the meta shard: the age of the last backup, if any.",
-        |report| {
-            let last = report.backups.map(|notes| notes.backup_seconds).filter(|seconds| *seconds > 0);
-            last.map_or(0.0, |seconds| clock::seconds().saturating_sub(seconds).max(1) as f64)
-        },
-    ),
-    ("kv_restore_closed_shards", "Shards that this node leads, and that a restore keeps closed.", |report| {
+    ("kv_cluster_backup_age_seconds", "On the meta shard's leader: the age of the last backup, if any.", |report| {
+        let last = report.backups.map(|notes| notes.backup_seconds).filter(|seconds| *seconds > 0);
+        last.map_or(0.0, |seconds| clock::seconds().saturating_sub(seconds).max(1) as f64)
+    }),
+    ("kv_restore_closed_shards", "Shards led by this node that are closed for a restore.", |report| {
         report.shards().iter().filter(|shard| shard.role == Role::Leader && shard.restoring.is_some()).count() as f64
     }),
-    ("kv_cluster_shards", "Shards on the map, with the meta shard.", |report| report.map_shards as f64),
-    ("kv_cluster_zones", "Zones that the nodes name.", |report| report.tolerance.zones as f64),
+    ("kv_cluster_shards", "Shards in the shard map, including the meta shard.", |report| report.map_shards as f64),
+    ("kv_cluster_zones", "Distinct zones among the nodes.", |report| report.tolerance.zones as f64),
     ("kv_cluster_shards_missing_replicas", "Shards with fewer live replicas than they should have.", |report| {
         report.tolerance.shards_missing_replicas as f64
     }),
     ("kv_cluster_moves", "Shards whose replicas are being moved.", |report| report.members.plans.len() as f64),
     ("kv_cluster_splits", "Shards that are being split.", |report| report.members.splits.len() as f64),
-    ("kv_cluster_awaits_acceptance", "1 if the cluster changes nothing by itself until a person accepts.", |report| {
-        bool_to_f64(report.members.awaits_acceptance)
-    }),
-    ("kv_cluster_repair_held", "At the leader of the meta shard: 1 if no further silent node is replaced.", |report| {
-        bool_to_f64(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some()))
-    }),
+    (
+        "kv_cluster_awaits_acceptance",
+        "1 if automatic changes are paused until an operator accepts the plan.",
+        |report| bool_to_f64(report.members.awaits_acceptance),
+    ),
+    (
+        "kv_cluster_repair_held",
+        "On the meta shard's leader: 1 if replacing further unresponsive nodes is on hold.",
+        |report| bool_to_f64(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some())),
+    ),
 ];
 
 const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
@@ -80,7 +78,7 @@ const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
     ("kv_shard_applied", "The last index applied.", |shard| shard.applied.0 as f64),
     ("kv_shard_lag", "Committed indexes that are not applied yet.", |shard| lag(shard, shard.applied)),
-    ("kv_shard_live", "1 if the replica's state is proven and it serves.", |shard| {
+    ("kv_shard_live", "1 if the replica's state is verified and it is serving.", |shard| {
         bool_to_f64(shard.live && !shard.quarantined)
     }),
     (
@@ -92,26 +90,28 @@ const SHARD_GAUGES: [Row<ShardStatus>; 16] = [
         shard.applied.0.saturating_sub(shard.confirmed.unwrap_or_default().0) as f64
     }),
     ("kv_shard_log_bytes", "Bytes of log entries kept in memory.", |shard| shard.log_bytes as f64),
-    ("kv_shard_table_bytes", "Bytes of changes in memory that are in no checkpoint yet.", |shard| {
+    ("kv_shard_table_bytes", "Bytes of in-memory changes that are not checkpointed yet.", |shard| {
         shard.table_bytes as f64
     }),
-    ("kv_shard_watch_history_revisions", "Revisions that a watch may be behind and still go on here.", |shard| {
-        shard.history_revisions as f64
-    }),
+    (
+        "kv_shard_watch_history_revisions",
+        "Revisions that a watch can fall behind and still resume on this replica.",
+        |shard| shard.history_revisions as f64,
+    ),
     (
         "kv_shard_followers_lag",
-        "At the leader: committed indexes that the furthest follower does not have on disk.",
+        "On the leader: committed indexes that the slowest follower does not have on disk.",
         |shard| shard.followers.iter().map(|follower| lag(shard, follower.matched)).fold(0.0, f64::max),
     ),
     (
         "kv_shard_followers_silent",
-        "At the leader: followers that have not answered within an election timeout.",
+        "On the leader: followers that have not responded within an election timeout.",
         |shard| followers(shard, |follower| !follower.active),
     ),
-    ("kv_shard_followers_snapshot", "At the leader: followers that are being sent a snapshot.", |shard| {
+    ("kv_shard_followers_snapshot", "On the leader: followers that are being sent a snapshot.", |shard| {
         followers(shard, |follower| follower.snapshot)
     }),
-    ("kv_shard_snapshot_unsent_bytes", "At the leader: bytes of that snapshot that are not sent yet.", |shard| {
+    ("kv_shard_snapshot_unsent_bytes", "On the leader: snapshot bytes not yet sent to followers.", |shard| {
         shard.followers.iter().map(|follower| follower.snapshot_bytes - follower.snapshot_sent_bytes).sum::<u64>()
             as f64
     }),
@@ -150,12 +150,12 @@ impl Gauges {
             shard_gauges: SHARD_GAUGES.map(|(name, help, _)| registry.gauges(name, help, &["shard"])),
             follower_lag: registry.gauges(
                 "kv_shard_follower_lag",
-                "At the leader: committed indexes that the follower on this node does not have on disk.",
+                "On the leader: committed indexes that the follower on this node does not have on disk.",
                 &["shard", "node"],
             ),
             slow: registry.gauges(
                 "kv_node_slow",
-                "1 if most of its partners find the node slow for this reason, so that it leads no shard.",
+                "1 if most of the node's partners find it slow for this reason, so that it leads no shard.",
                 &["reason"],
             ),
             disruptions: registry.gauges(
@@ -170,7 +170,7 @@ impl Gauges {
             ),
             log_written_bytes: registry
                 .counter("kv_log_written_bytes_total", "Bytes of the blocks written to the log."),
-            leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders answered on a lease."),
+            leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders served under a lease."),
             delayed_writes: registry
                 .counter("kv_writes_delayed_total", "Writes that waited because checkpoints had fallen behind."),
         }

@@ -126,10 +126,10 @@ impl WorkMetrics {
     fn new(registry: &Registry) -> Self {
         let seconds = |name, help| registry.histogram(name, help, &SYNC_BUCKETS);
         let counts = |name, help| registry.histogram(name, help, &COUNT_BUCKETS);
-        let turn_help = "Time of a turn, including the effects that the event loop carries out.";
+        let turn_help = "Duration of an event loop turn, including carrying out its effects.";
         Self {
             turns: registry.counter("kv_turns_total", "Turns taken."),
-            turn_inputs: counts("kv_turn_inputs", "Inputs of a turn."),
+            turn_inputs: counts("kv_turn_inputs", "Inputs per event loop turn."),
             turn_seconds: seconds("kv_turn_seconds", turn_help),
             log_sync_seconds: seconds("kv_log_sync_seconds", "Time to write and sync one batch of the log."),
             log_batch_records: counts("kv_log_batch_records", "Records in one batch of the log."),
@@ -156,17 +156,17 @@ struct RefusalCounters {
 impl RefusalCounters {
     fn new(registry: &Registry) -> Self {
         let by = |label, name, help| registry.counters(name, help, &[label]);
-        let peers = by("reason", "kv_peers_refused_total", "Nodes that were refused in the handshake, by reason.");
+        let peers = by("reason", "kv_peers_refused_total", "Nodes that were rejected in the handshake, by reason.");
         for reason in (1..).map_while(|number| RefusalReason::try_from(number).ok()) {
             peers.with_label_values(&[reason.as_str_name()]);
         }
 
-        let messages = "Invalid messages of peers that were refused, by reason.";
-        let marks = "Marks for which the replica was too busy with a checkpoint.";
-        let states = "States replaced because a majority held another one. Check that node's hardware.";
+        let messages = "Invalid peer messages that were rejected, by reason.";
+        let marks = "Marks that the replica skipped because it was busy with a checkpoint.";
+        let states = "Replica states replaced because they differed from the majority's. Check that node's hardware.";
         let unread =
             "Streams and connections closed because unread responses or incomplete requests took too much memory.";
-        let refused = "New connections that were closed at once because the port was full, by port.";
+        let refused = "New connections closed immediately because the port was at its connection limit, by port.";
         let left = "Connections closed because they made no call in time, or had no open call when the port was full, \
                     by port.";
         let slowed = "Pauses in reading connections that sent frames or bytes without making calls, by port.";
@@ -191,7 +191,8 @@ impl Metrics {
     /// An empty registry.
     pub(crate) fn new() -> Self {
         let registry = Registry::default();
-        let build = registry.gauges("kv_build_info", "1, with what the node runs.", &["version", "commit"]);
+        let build =
+            registry.gauges("kv_build_info", "Always 1. The labels describe the node's build.", &["version", "commit"]);
         build.with_label_values(&[env!("CARGO_PKG_VERSION"), option_env!("KV_COMMIT").unwrap_or("unknown")]).set(1.0);
         Self {
             requests: RequestMetrics::new(&registry),
@@ -204,7 +205,7 @@ impl Metrics {
             security: SecurityMetrics::new(&registry),
             log_lines_lost: registry.counter(
                 "kv_log_lines_lost_total",
-                "Lines of the log and of other output that were lost because nobody read them.",
+                "Log and other output lines dropped because nothing was reading them.",
             ),
             registry,
         }

@@ -28,7 +28,7 @@ impl ProcessMetrics {
                     "process_cpu_seconds_total",
                     "CPU time of the process, in user code and in the kernel.",
                 ),
-                resident_bytes: registry.gauge("process_resident_memory_bytes", "Memory that the process holds."),
+                resident_bytes: registry.gauge("process_resident_memory_bytes", "Resident memory of the process."),
                 voluntary_switches: registry
                     .counter("process_voluntary_context_switches_total", "Voluntary context switches of all threads."),
                 open_files: registry.gauge("process_open_fds", "Files and connections that the process has open."),

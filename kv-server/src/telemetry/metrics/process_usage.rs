@@ -23,7 +23,9 @@ pub(crate) struct ProcessUsage {
 pub(crate) fn of_this_process() -> Option<ProcessUsage> {
     #[cfg(target_os = "linux")]
     {
-        read().inspect_err(|error| tracing::debug!(%error, "the system does not tell what this process uses")).ok()
+        read()
+            .inspect_err(|error| tracing::debug!(%error, "the system does not report this process's resource usage"))
+            .ok()
     }
     #[cfg(not(target_os = "linux"))]
     None

@@ -73,16 +73,17 @@ pub(crate) struct RequestMetrics {
 
 impl RequestMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
-        let help = "Requests of clients that were answered with an error, by kind. A single call whose client stopped waiting \
-                    counts as Timeout.";
+        let help = "Client requests that failed, by kind. A single call whose client stopped waiting counts as \
+             Timeout.";
         let failed = registry.counters("kv_requests_failed_total", help, &["kind"]);
-        let help = "Time from a client's request to its answer, by method and outcome.";
+        let help = "Time from a client's request to its response, by method and outcome.";
         let seconds = registry.histograms("kv_request_seconds", help, &BUCKETS, &["method", "outcome"]);
         Self {
-            received: registry.counter("kv_requests_total", "Requests of clients taken."),
+            received: registry.counter("kv_requests_total", "Client requests accepted."),
             from_nodes: registry.counter(
                 "kv_requests_from_nodes_total",
-                "Requests that other nodes passed on. They count in kv_requests_total of the node that their clients asked.",
+                "Requests that other nodes forwarded. They count in kv_requests_total of the node that the client \
+                 contacted.",
             ),
             limited: registry.counter(
                 "kv_requests_limited_total",

@@ -31,7 +31,10 @@ impl SecurityMetrics {
                 &["port"],
             ),
             handshakes_failed: by_port("kv_tls_handshakes_failed_total", "TLS handshakes that failed, by port."),
-            denied: by_port("kv_calls_denied_total", "Calls refused because of their caller, by port."),
+            denied: by_port(
+                "kv_calls_denied_total",
+                "Calls denied because of the caller's credentials or rights, by port.",
+            ),
         }
     }
 

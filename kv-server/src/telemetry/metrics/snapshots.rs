@@ -23,7 +23,8 @@ impl SnapshotMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
         let help = "Bytes that this node keeps only for snapshots, in memory and on the disk.";
         let pinned = registry.gauges("kv_snapshot_pinned_bytes", help, &["place"]);
-        let help = "Time for which this node's leaders held their writes, to fix the moment of a snapshot or a backup.";
+        let help =
+            "Time for which this node's leaders paused writes to fix the point in time of a snapshot or a backup.";
         let holds = registry.histograms("kv_write_hold_seconds", help, &HOLD_BUCKETS, &["cause"]);
 
         let help = "Snapshots that this node coordinated, and that ended before they were closed, by reason.";
@@ -35,7 +36,7 @@ impl SnapshotMetrics {
         Self {
             open: registry.gauge("kv_snapshots_open", "Open snapshots that this node coordinates."),
             pinned_cuts: registry
-                .gauge("kv_snapshot_cuts_pinned", "Moments whose state this node keeps for snapshots."),
+                .gauge("kv_snapshot_cuts_pinned", "Points in time whose state this node retains for snapshots."),
             memory_bytes: pinned.with_label_values(&["memory"]),
             file_bytes: pinned.with_label_values(&["disk"]),
             holds_for_snapshots: holds.with_label_values(&["snapshot"]),

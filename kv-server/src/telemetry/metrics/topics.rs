@@ -46,7 +46,11 @@ const FAMILIES: [Family; 8] = [
     ("kv_topic_delayed_messages", "Delayed messages that are not due yet.", |it| it.delayed),
     ("kv_topic_backlog_messages", "Waiting and pending messages of each partition's slowest group.", |it| it.backlog),
     ("kv_topic_dead_messages", "Dead messages of all groups.", |it| it.dead),
-    ("kv_topic_fill_ratio", "Used part of the limit at which the fullest partition refuses messages.", |it| it.fill),
+    (
+        "kv_topic_fill_ratio",
+        "Fraction of its limit that the fullest partition uses. At the limit, it rejects messages.",
+        |it| it.fill,
+    ),
     ("kv_topic_oldest_age_seconds", "Age of the oldest stored message.", |it| it.oldest_seconds),
     ("kv_topic_backlog_age_seconds", "Age of the oldest waiting or pending message.", |it| it.backlog_seconds),
 ];

@@ -323,7 +323,7 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
         (client.lock("").await.err(), Invalid, "key"),
         (client.watch("b".."a").await.err(), Invalid, "is empty"),
         (client.watch(Keys::key("")).await.err(), Invalid, "key"),
-        (client.watch_prefix("other/").after(token.clone()).await.err(), Invalid, "of other keys"),
+        (client.watch_prefix("other/").after(token.clone()).await.err(), Invalid, "on other keys"),
         (client.watch_prefix("no/").after(foreign).await.err(), Invalid, "of another cluster"),
         (token.to_string()[1..].parse::<WatchToken>().err(), Invalid, "copy it whole"),
     ];

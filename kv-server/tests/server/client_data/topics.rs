@@ -260,7 +260,7 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     refused(client.topic("taken").create(TopicOptions::default()).await, ErrorKind::Invalid, "in the way");
     topic.create(TopicOptions::queue()).await.unwrap();
     assert!(!topic.create_if_absent(TopicOptions::default()).await.unwrap());
-    refused(topic.publish(vec![0; 1 << 20]).await, ErrorKind::Invalid, "1 MiB is the most");
+    refused(topic.publish(vec![0; 1 << 20]).await, ErrorKind::Invalid, "the limit is 1 MiB");
     refused(topic.publish_batch(["m"; 129]).await, ErrorKind::Invalid, "at most 128");
     refused(topic.group("none").retry_dead().await, ErrorKind::NotFound, "no such group");
     topic.publish_batch([vec![], vec![1; (1 << 20) - 16]]).await.unwrap();

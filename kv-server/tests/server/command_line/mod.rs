@@ -136,9 +136,9 @@ fn the_help_lists_the_exit_codes() {
     let help = String::from_utf8(run(&["--help"]).stdout).unwrap();
     let ways = [
         (Trouble::Internal, "a bug"),
-        (Trouble::Configuration, "a mistake in the configuration"),
+        (Trouble::Configuration, "a configuration error"),
         (Trouble::DataDirectory, "the data directory"),
-        (Trouble::Damaged, "the data is damaged"),
+        (Trouble::Damaged, "the data is corrupt"),
         (Trouble::Address, "an address"),
         (Trouble::Disk, "the disk failed"),
     ];
@@ -305,11 +305,11 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
         }
         false
     };
-    assert!(until("lines were lost here").await);
+    assert!(until("lines were dropped here").await);
 
     client.put("hello", "world").await.unwrap();
     running.terminate();
-    assert!(until("hands its leaderships over").await, "the last of it gets out");
+    assert!(until("transferring leaderships and shutting down").await, "the last of it gets out");
     assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
 }
 
@@ -333,7 +333,7 @@ async fn a_node_without_a_founded_cluster_stops_at_once() {
     running.terminate();
     assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
     let said: Vec<_> = errors.collect();
-    assert!(said.iter().any(|line| line.contains("its cluster is not founded yet")), "{said:?}");
+    assert!(said.iter().any(|line| line.contains("its cluster is not bootstrapped yet")), "{said:?}");
     assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
 }
 
@@ -405,7 +405,7 @@ async fn a_second_signal_ends_it_at_once() {
 
     drop(other);
     leading.terminate();
-    assert!(errors.any(|line| line.contains("hands its leaderships over")), "it says what it does");
+    assert!(errors.any(|line| line.contains("transferring leaderships and shutting down")), "it says what it does");
     leading.terminate();
     let code = tokio::time::timeout(PATIENCE, leading.ended()).await.unwrap();
     assert_eq!(code, Some(1), "not in order");

@@ -72,7 +72,7 @@ fn the_playground_does_ranges_expiry_transactions_and_locks() {
     assert_eq!(code, 4, "{text}");
     assert!(parts.iter().all(|part| text.contains(part)), "{text}");
     assert_eq!(text.matches("none").count(), 1, "{text}");
-    for (wrong, cause) in [("put a 1; del --prefix a", "would delete 1 key"), ("txn; put a 1", "lacks its `commit`")] {
+    for (wrong, cause) in [("put a 1; del --prefix a", "would delete 1 key"), ("txn; put a 1", "has no `commit`")] {
         let (code, text) = script(wrong);
         assert_eq!(code, 2, "{text}");
         assert!(text.contains(cause), "{text}");

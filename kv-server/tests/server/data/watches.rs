@@ -72,7 +72,7 @@ async fn watches_of_one_stream_are_cancelled_and_refused_one_by_one() {
     for (request, cause) in [
         (watch(2, "k/"), "two watches"),
         (v1::WatchRequest { after: token, ..watch(4, "l/") }, "other keys"),
-        (v1::WatchRequest { after: "nonsense".into(), ..watch(4, "k/") }, "no token"),
+        (v1::WatchRequest { after: "nonsense".into(), ..watch(4, "k/") }, "not a watch token"),
         (v1::WatchRequest { range: backwards, ..watch(4, "") }, "empty"),
     ] {
         let id = request.id;
@@ -142,7 +142,7 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
         }
     };
     assert_eq!(end.code(), Code::Unavailable, "{end}");
-    assert!(end.message().contains("the node stops"), "{end}");
+    assert!(end.message().contains("the node is shutting down"), "{end}");
     cluster.server(stopped).unwrap().ended().await;
     client.put("k/1", "v").await.unwrap();
     assert_eq!(remote.events(count as usize).await.0.len(), count as usize);

@@ -98,7 +98,7 @@ async fn a_body_that_is_too_long_or_cut_short_writes_nothing() {
         let reply = caller.with(announced).ask("PUT /v1/keys/k").await.refused(413, "1048576");
         assert_eq!(reply.header("connection"), Some("close"));
     }
-    chunked.send("PUT /v1/keys/k", "1\r\nv\r\nno number\r\n").await.refused(400, "cut short");
+    chunked.send("PUT /v1/keys/k", "1\r\nv\r\nno number\r\n").await.refused(400, "truncated");
     let half = caller.with("content-length: 900000").begin("PUT /v1/keys/k", &long[..500_000]).await;
     until(async || caller.metric("kv_asking_bytes").await >= 500_000.0).await;
     drop(half);
@@ -135,11 +135,11 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() 
     slow.head().await.expect(100);
     cluster.server(1).unwrap().shutdown();
     assert_eq!(watch.event().await.data["kind"], "ERROR_KIND_NO_QUORUM");
-    wait.reply().await.refused(503, "stops");
+    wait.reply().await.refused(503, "shutting down");
     let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch", "").await;
     page.reply().await.expect(200);
     assert_eq!(page.event().await.name, "failed");
-    caller.ask("PUT /v1/keys/late").await.refused(503, "stops");
+    caller.ask("PUT /v1/keys/late").await.refused(503, "shutting down");
     slow.write(b"v").await;
     // The only node no longer accepts writes, but the client still learns that its write was not applied.
     let reply = slow.reply().await;

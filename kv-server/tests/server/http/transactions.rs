@@ -125,7 +125,7 @@ async fn steps_bodies_and_answers_have_limits() {
     transact(&caller, of_keys(500)).await.refused(400, "4096 values");
     transact(&caller, of_keys(128)).await.expect(200);
 
-    caller.send(TRANSACT, " ".repeat(MIB) + PUT).await.refused(413, "too long");
+    caller.send(TRANSACT, " ".repeat(MIB) + PUT).await.refused(413, "too large");
     caller.put("long", "v".repeat(MIB)).await;
     transact(&caller, json!({"get": vec![json!({"key": "long"}); 3]})).await.refused(400, "2 MiB");
 }

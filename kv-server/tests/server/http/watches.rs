@@ -112,7 +112,10 @@ async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
         }
     }
     one.with(&format!("last-event-id: {begin}")).ask("GET /v1/watch?prefix=b/").await.refused(400, "other keys");
-    one.with(&format!("last-event-id: {}", &begin[4..])).ask("GET /v1/watch?prefix=a/").await.refused(400, "no token");
+    one.with(&format!("last-event-id: {}", &begin[4..]))
+        .ask("GET /v1/watch?prefix=a/")
+        .await
+        .refused(400, "not a watch token");
 }
 
 #[tokio::test]

@@ -94,7 +94,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
 
     until(async || {
         reset().await;
-        look(&client, "broken-connections", "ended while that node ran").await
+        look(&client, "broken-connections", "closed while that node was running").await
     })
     .await;
 }

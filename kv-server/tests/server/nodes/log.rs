@@ -13,7 +13,7 @@ use tracing_subscriber::{Layer, filter::LevelFilter, layer::Context, prelude::*,
 use super::*;
 
 /// Fragments of log warnings that a busy machine can cause, and that the test therefore ignores.
-const OF_SLOWNESS: [&str; 3] = ["was slow", "the log's disk does not answer", "in time"];
+const OF_SLOWNESS: [&str; 3] = ["was slow", "the log's disk is unresponsive", "in time"];
 
 /// Log lines captured from all nodes started inside a test's tracing span, as (span name, log level, text).
 static LINES: Mutex<Vec<(&str, Level, String)>> = Mutex::new(Vec::new());
@@ -68,7 +68,7 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
 
         for words in [
             "a node has joined the cluster node=4",
-            "a split has made a new shard shard=3",
+            "a split created a new shard shard=3",
             "a node was removed from the cluster node=2",
             "this node was removed from the cluster",
         ] {
@@ -95,7 +95,7 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
         // The cluster's level rises only while all its nodes run.
         assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
         cluster.kill(4).unwrap();
-        let is_declared = |line: &String| line.contains("a node is declared dead") && line.contains("node=4");
+        let is_declared = |line: &String| line.contains("a node was declared dead") && line.contains("node=4");
         // Wait until node 4 is declared dead.
         until(async || lines("dead", Level::WARN).iter().any(is_declared)).await;
     };

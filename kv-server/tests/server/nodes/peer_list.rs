@@ -163,7 +163,7 @@ async fn a_standing_invitation_outlasts_a_restart_and_ends_when_it_is_withdrawn(
     let mut cluster = start.await.unwrap();
     let admin = client(&cluster).await.admin();
     assert_eq!(until(async || admin.invite_standing("127.0.0.*").await.ok()).await, ["127.0.0.*"]);
-    assert!(admin.invite_standing("*.*.kv").await.unwrap_err().to_string().contains("no pattern"));
+    assert!(admin.invite_standing("*.*.kv").await.unwrap_err().to_string().contains("invalid host pattern"));
     (1..=3).for_each(|node| cluster.kill(node).unwrap());
     (1..=3).for_each(|node| cluster.restart(node).unwrap());
     let join = |node| {

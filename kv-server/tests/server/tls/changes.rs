@@ -224,5 +224,5 @@ async fn a_node_that_is_removed_loses_its_open_stream() {
     cluster.remove(node).await.unwrap();
     let end = timeout(PATIENCE, answers.filter_map(Result::err).next()).await.unwrap().unwrap();
     assert_eq!(end.code(), tonic::Code::Unknown, "{end}");
-    assert!(end.message().contains("no member"), "{end}");
+    assert!(end.message().contains("host of any member"), "{end}");
 }

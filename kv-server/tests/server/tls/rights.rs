@@ -221,7 +221,7 @@ async fn a_node_speaks_only_for_its_own_host() {
     for (request, cause) in [
         (own.clone(), "kv node invite 127.0.0.2"),
         (v1::JoinRequest { incarnation, ..own.clone() }, "not invited"),
-        (v1::JoinRequest { forwarded: true, ..own.clone() }, "no member"),
+        (v1::JoinRequest { forwarded: true, ..own.clone() }, "host of any member"),
         (v1::JoinRequest { peer_address: "127.0.0.3:1".to_owned(), ..own.clone() }, "does not name"),
     ] {
         let refusal = join(request).await;

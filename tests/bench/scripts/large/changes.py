@@ -42,7 +42,7 @@ def member(cluster: DataSet) -> Figures:
 
 def repeated_bases(lines: list[tuple[int, str]]) -> Iterator[str]:
     """Explains each base that a node was sent again, from the lines that the nodes with these numbers have logged."""
-    sent = [(json.loads(line), node) for node, line in lines if "begins to send a whole shard" in line]
+    sent = [(json.loads(line), node) for node, line in lines if "Raft snapshot of a whole shard" in line]
     senders: dict[tuple[str, str], int] = {}
     for event, node in sorted(sent, key=lambda each: each[0]["timestamp"]):
         if before := senders.get((event["shard"], event["to"])):

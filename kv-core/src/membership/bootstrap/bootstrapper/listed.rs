@@ -51,8 +51,8 @@ impl ListedNodeState {
     pub(super) fn wait_reason(&self) -> Option<String> {
         let cluster = self.known_cluster?;
         Some(format!(
-            "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \
-             on a new directory, with only another member in --peers; to found a new cluster, stop the old one's \
+            "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node on \
+             a new directory, with only another member in --peers; to bootstrap a new cluster, stop the old one's \
              nodes, and restart without --cluster-id"
         ))
     }

@@ -378,8 +378,8 @@ impl Bootstrapper {
             point!(BootstrapSettingsDiffered);
             let members = if self.listed.is_some() { "--peers" } else { "member ids" };
             let sentence = format!(
-                "node {} was started with another configuration than node {from}: {members}, number of shards, \
-                 replication, durability and ring version must be the same; start both alike",
+                "node {} was started with a different configuration than node {from}: {members}, number of shards, \
+                 replication, durability and ring version must be the same; start both with the same values",
                 self.start.node
             );
             self.is_misconfigured = true;
@@ -518,7 +518,7 @@ impl Bootstrapper {
         let names: Vec<_> = awaited
             .map(|node| {
                 let how = if self.misconfigured.contains(&node) {
-                    ", which was started with another configuration"
+                    ", which was started with a different configuration"
                 } else {
                     ""
                 };
@@ -527,7 +527,7 @@ impl Bootstrapper {
             .collect();
 
         let sentence = match (self.is_lowest(), names.is_empty()) {
-            _ if self.is_in_initial_wait() => "waiting a moment for members of a cluster that exists".to_owned(),
+            _ if self.is_in_initial_wait() => "waiting briefly for members of an existing cluster".to_owned(),
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),

@@ -19,7 +19,7 @@ pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
         return Err(Error::invalid(format!("node {node} is not among the members; add it, or correct its id")));
     }
     if start.weight == 0 || start.weight > WEIGHT_MAX {
-        return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", start.weight)));
+        return Err(Error::invalid(format!("the weight is {}; it must be 1 to {WEIGHT_MAX}", start.weight)));
     }
     if start.zone.len() > ADDRESS_BYTES_MAX {
         return Err(Error::invalid(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes")));
@@ -39,8 +39,8 @@ pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
         let is_lowest = settings.members.keys().next() == Some(&node);
         if is_lowest && file.lowest.is_some_and(|lowest| lowest != file.incarnation) {
             return Err(Error::invalid(format!(
-                "the data directory has taken part in the founding of a cluster in which another member than node \
-                 {node} had the lowest id; start the node with that cluster's members, or with an empty directory"
+                "the data directory took part in the bootstrap of a cluster in which a member other than node {node} \
+                 had the lowest id; start the node with that cluster's members, or with an empty directory"
             )));
         }
         return Ok(());
@@ -49,8 +49,8 @@ pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
     if record.configuration_digest() != settings.digest() {
         let ids: Vec<_> = record.members.iter().map(|member| member.node.to_string()).collect();
         return Err(Error::invalid(format!(
-            "cluster {} was founded with members {}, {} shards, replication {} and durability {:?}; start the node \
-             with the same settings, or with the directory of the cluster that you mean",
+            "cluster {} was bootstrapped with members {}, {} shards, replication {} and durability {:?}; start the \
+             node with the same settings, or with the directory of the cluster that you mean",
             record.cluster_id(),
             ids.join(", "),
             record.shards,
@@ -78,12 +78,13 @@ pub(super) fn refusal_message(own: NodeId, from: NodeId, reason: BootstrapRefusa
             lost_directory_advice(own)
         ),
         BootstrapRefusal::NotNamed { cluster } => format!(
-            "node {from} belongs to cluster {cluster}, which was founded without node {own}; correct the addresses of \
-             the members"
+            "node {from} belongs to cluster {cluster}, which was bootstrapped without node {own}; correct the \
+             addresses of the members"
         ),
         BootstrapRefusal::OtherConfiguration { cluster } => format!(
-            "node {from} belongs to cluster {cluster}, which was founded with other settings than node {own} was \
-             started with: member ids, shards, replication, durability; start the node with the cluster's"
+            "node {from} belongs to cluster {cluster}, which was bootstrapped with different settings than node \
+             {own} was started with: member ids, shards, replication, durability; start the node with the cluster's \
+             settings"
         ),
     }
 }

@@ -291,12 +291,10 @@ fn another_configuration_stops_the_higher_id() {
     let _ = two.persisted();
     let BootstrapOutput::Send { message, .. } = &two.tick()[0] else { panic!() };
     let outputs = one.message(NodeId(2), message.clone());
-    assert!(
-        matches!(&outputs[..], [BootstrapOutput::Waiting(why)] if why.contains("started with another configuration"))
-    );
+    assert!(matches!(&outputs[..], [BootstrapOutput::Waiting(why)] if why.contains("with a different configuration")));
     let BootstrapOutput::Send { message, .. } = &one.tick()[0] else { panic!() };
     let outputs = two.message(NodeId(1), message.clone());
-    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("start both alike")));
+    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("start both with the same values")));
     assert!(two.is_misconfigured());
     assert_eq!(two.tick(), []);
 }
@@ -360,7 +358,7 @@ fn settings_that_are_not_those_of_the_directory_are_refused() {
     let disk = world.machines[&NodeId(2)].disk.clone();
     let refused = |start| Bootstrapper::new(start).unwrap_err().message().to_owned();
     assert!(refused(start(NodeId(3), 3, disk.clone(), 1)).contains("belongs to node 2"));
-    assert!(refused(start(NodeId(2), 4, disk.clone(), 1)).contains("was founded with members 1, 2, 3, 12 shards"));
+    assert!(refused(start(NodeId(2), 4, disk.clone(), 1)).contains("was bootstrapped with members 1, 2, 3, 12 shards"));
     assert!(refused(start(NodeId(4), 3, None, 1)).contains("not among the members"));
     let mut moved = start(NodeId(2), 3, disk, 1);
     moved.settings.members.insert(NodeId(3), "elsewhere:1".into());
@@ -392,7 +390,7 @@ fn a_node_that_becomes_the_lowest_binds_the_others_to_itself() {
 #[test]
 fn a_bound_node_does_not_bootstrap_its_own_cluster() {
     let error = restart_as_lowest_member(Some(Incarnation(5))).unwrap_err();
-    assert!(error.message().contains("another member than node 1 had the lowest id"), "{error}");
+    assert!(error.message().contains("a member other than node 1 had the lowest id"), "{error}");
     assert!(restart_as_lowest_member(Some(Incarnation(7))).is_ok());
 }
 

@@ -156,16 +156,16 @@ impl Requests {
     ) -> Result<(), Error> {
         if self.len() >= cx.settings.waiting_requests_max {
             point!(TooManyWaited);
-            return Err(Error::overloaded("too many requests wait for this shard", RETRY_SOON_MS));
+            return Err(Error::overloaded("too many requests are waiting for this shard", RETRY_SOON_MS));
         }
         if matches!(request.operation, Operation::Page { .. } | Operation::Changes(_))
             && self.ranges.len() >= cx.settings.waiting_requests_max
         {
-            return Err(Error::overloaded("too many scans and watches wait for this shard", RETRY_SOON_MS));
+            return Err(Error::overloaded("too many scans and watches are waiting for this shard", RETRY_SOON_MS));
         }
         if request.deadline <= cx.now {
             point!(CameTooLate);
-            return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));
+            return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was processed"));
         }
 
         check_for_client(&request.operation, machine)?;
@@ -184,7 +184,7 @@ impl Requests {
             Operation::AwaitMessages(wait) => self.topic_waits.check(wait, consensus, machine, cx),
             Operation::Step(step) => self.check_step(step, consensus, machine, cx),
             Operation::WaitDurable { token } if token.shard != self.shard => {
-                Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
+                Err(Error::invalid(format!("the token belongs to shard {}, not to shard {}", token.shard, self.shard)))
             }
             Operation::Get { .. }
             | Operation::GetTtl { .. }
@@ -380,7 +380,7 @@ impl Requests {
         match step.transaction() {
             Some(transaction) => self.check_capacity(kind_of(transaction), consensus, machine, cx)?,
             None if self.proposals.has_capacity() => {}
-            None => return Err(Error::overloaded("the shard's leadership is being handed over", RETRY_SOON_MS)),
+            None => return Err(Error::overloaded("the shard's leadership is being transferred", RETRY_SOON_MS)),
         }
         check_extended(machine, step.level(), step.needs_time(), consensus)
     }
@@ -414,7 +414,7 @@ impl Requests {
         if state.level() < Level::SESSION_TRIMMING
             && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max()
         {
-            let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
+            let message = "the node is at its limit of sessions; upgrade all nodes, so that they drop old ones";
             return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
         }
 

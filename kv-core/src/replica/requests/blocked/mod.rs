@@ -129,7 +129,7 @@ impl BlockedRequests {
         debug_assert!(self.count <= settings.waiting_requests_max / 2, "the steps that free locks always find room");
         if self.count >= settings.waiting_requests_max / 2 || self.bytes + bytes > BLOCKED_BYTES_MAX {
             return Err(Error::overloaded(
-                "too many requests wait for keys that transactions have locked",
+                "too many requests are waiting for keys that transactions have locked",
                 RETRY_SOON_MS,
             ));
         }

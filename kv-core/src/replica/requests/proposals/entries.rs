@@ -113,10 +113,7 @@ impl Proposals {
     fn refuse_group(&mut self, group: Vec<QueuedCommand>, cx: &mut Context<'_>) {
         point!(ProposedTooMuch);
         for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
-            let error = Error::overloaded(
-                "the shard has too much that is proposed but not yet committed",
-                RETRY_IMMEDIATELY_MS,
-            );
+            let error = Error::overloaded("the shard has too many uncommitted proposals", RETRY_IMMEDIATELY_MS);
             cx.reply(request, Err(error));
         }
 
@@ -236,7 +233,7 @@ impl Proposals {
         {
             let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
             for request in waiting.iter().filter_map(CommandWaiter::unanswered) {
-                let message = "the replica took its state over from another one that had applied the write already";
+                let message = "the replica installed the state of another replica, which had already applied the write";
                 cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));
             }
         }

@@ -287,6 +287,6 @@ impl Watches {
 
 fn isolated_error() -> Error {
     point!(WatchReplicaIsolated);
-    Error::not_applied(ErrorKind::NoQuorum, "the replica hears no leader, or lags behind it")
+    Error::not_applied(ErrorKind::NoQuorum, "the replica has no contact with a leader, or lags behind it")
         .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }

@@ -234,7 +234,7 @@ impl Attempt {
         self.sent = None;
         self.tried.clear();
         if self.unknown {
-            let message = "the cluster was restored from a copy while the write was under way";
+            let message = "the cluster was restored from a copy while the write was in flight";
             return Decision::GiveUp(Error::unknown(ErrorKind::SessionExpired, message));
         }
         Decision::Renew
@@ -322,7 +322,7 @@ impl Attempt {
             LastResult::NodeDown => (Outcome::NotApplied, format!("node {node} can't be reached")),
             LastResult::NotSent => (Outcome::NotApplied, format!("it could not be sent to node {node} in time")),
             LastResult::ConnectionLost => {
-                (Outcome::Unknown, format!("the connection to node {node} broke before the answer"))
+                (Outcome::Unknown, format!("the connection to node {node} broke before the response"))
             }
             _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
         };
@@ -441,7 +441,7 @@ impl Attempt {
         random: u64,
     ) -> Decision {
         if router.should_throttle(node, now, random) {
-            let what = format!("node {node} is overloaded, and is asked less for a while");
+            let what = format!("node {node} is overloaded, so requests to it are throttled for a while");
             self.last_error = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.back_off(THROTTLED_BACKOFF_MICROS, now, random);
         }
@@ -509,7 +509,7 @@ impl Attempt {
             Some(error) => {
                 Error::unknown(ErrorKind::Timeout, format!("no success before the deadline; last: {}", error.message()))
             }
-            None => Error::unknown(ErrorKind::Timeout, "no node could be asked before the deadline"),
+            None => Error::unknown(ErrorKind::Timeout, "no node could be contacted before the deadline"),
         };
         self.with_operations_outcome(error)
     }

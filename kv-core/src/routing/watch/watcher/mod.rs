@@ -302,7 +302,7 @@ impl Watcher {
         let Changes { arc, shard, revision, generation, changes, listed, unlisted } = changes;
         let place = self.token.places[at].clone();
         if !place.arc.begins_with(arc) || Some(revision) < place.after {
-            return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not fit the watch"));
+            return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not match the watch"));
         }
 
         let mut news = Vec::new();

@@ -135,13 +135,14 @@ pub enum CutRefusal {
 impl fmt::Display for CutRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Cooldown(_) => "a node leaves its writers time after another snapshot",
+            Self::Cooldown(_) => "a node is letting writes catch up after another snapshot",
             Self::NoCapacity => {
-                "a node has no room for a further snapshot beside its others and its writes; close one, or wait"
+                "a node has no capacity for another snapshot, given its open snapshots and its writes; close one, or \
+                 wait"
             }
-            Self::Lapsed => "writes had to go on before all nodes had answered; links are slow, or writes are large",
+            Self::Lapsed => "writes had to resume before all nodes had responded; links are slow, or writes are large",
             Self::NoLeader => "a shard has no leader, is changing it, or is being split or restored",
-            Self::TooManyLocks => "too many transactions over shards are unfinished",
+            Self::TooManyLocks => "too many cross-shard transactions are unfinished",
             Self::Unresponsive => "a node did not answer in time",
         })
     }

@@ -97,6 +97,8 @@ async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) ->
                 _ => Err(unexpected_answer()),
             }
         }
-        SnapshotRequest::Page(..) => Err(Error::invalid("`page` is no single call; call Scan with the snapshot's id")),
+        SnapshotRequest::Page(..) => {
+            Err(Error::invalid("`page` is not available as a single call; call Scan with the snapshot's id"))
+        }
     }
 }

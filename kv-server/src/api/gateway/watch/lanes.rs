@@ -47,7 +47,10 @@ impl Lanes {
             return Ok(Arc::clone(lane));
         }
         if lanes.len() >= LANES_MAX {
-            return Err(Error::overloaded(format!("too many watches of this node wait at node {node}"), 1_000));
+            return Err(Error::overloaded(
+                format!("too many of this node's watches are waiting at node {node}"),
+                1_000,
+            ));
         }
         let lane = Arc::new(open());
         lanes.push(Arc::clone(&lane));

@@ -50,7 +50,7 @@ impl StartLimiter {
         let queue = self.queue(only);
         let Ok(_turn) = queue.acquire_many(shards.clamp(SHARDS_MAX / CONCURRENT_STARTS_MAX, SHARDS_MAX) as u32).await
         else {
-            let message = "a shard has not served the watches before this one for 10 seconds; watch again";
+            let message = "earlier watches have been waiting 10 seconds for a shard; watch again";
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         };
         start.await.inspect_err(|error| {

@@ -47,7 +47,7 @@ fn describe(text: &str, error: &toml::de::Error) -> String {
     let is_lookalike = |one: &char| !one.is_ascii() && (one.is_whitespace() || LOOKALIKES.contains(one));
     let hint = line.chars().find(is_lookalike).map(|one| {
         format!(
-            "; the line has the character U+{:04X}, as copied text does: type a plain space or quote",
+            "; the line has the character U+{:04X}, which is common in pasted text: type a plain space or quote",
             u32::from(one)
         )
     });

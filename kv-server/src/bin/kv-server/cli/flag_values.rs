@@ -17,6 +17,6 @@ pub(super) fn switch(typed: &str) -> Result<bool, String> {
     match word(typed).as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
-        _ => Err("it is true or false".to_owned()),
+        _ => Err("it must be true or false".to_owned()),
     }
 }

@@ -30,8 +30,8 @@ pub(super) const SERVE: Groups = &[
 
 pub(super) const SOCKETS: Groups = &[
     ("TLS", &["tls_cert", "tls_key", "insecure"]),
-    ("Limits of the server", &["sockets", "anonymous_sockets", "request_bytes", "feeds", "unshared_streams", "memory"]),
-    ("Limits of each user", &["user_sockets", "user_calls_per_second", "user_bytes_per_second"]),
+    ("Server limits", &["sockets", "anonymous_sockets", "request_bytes", "feeds", "unshared_streams", "memory"]),
+    ("Per-user limits", &["user_sockets", "user_calls_per_second", "user_bytes_per_second"]),
 ];
 
 /// The help text that lists a node's exit codes. Scripts may rely on these codes.
@@ -39,18 +39,18 @@ pub(super) const NODE_EXIT_CODES: &str = "\
 Exit codes of a node:
   0  stopped by a signal, after answering all accepted requests
   1  a bug, or killed by a second signal
-  2  a mistake in the configuration, or a cluster bootstrapped without this node
+  2  a configuration error, or a cluster bootstrapped without this node
   3  the data directory is in use, was wiped, is an older copy, has an unknown
      format, or belongs to another node, another cluster or a removed node
-  4  the data is damaged
-  5  an address can't be listened on
+  4  the data is corrupt
+  5  can't listen on an address
   6  the disk failed or is full";
 
 pub(super) const PLAYGROUND_EXIT_CODES: &str = "\
 With --execute, the exit code is that of the first command that fails:
   0  success
   1  failure
-  2  wrong usage
+  2  usage error
   3  key not found
   5  the cluster is unavailable
   6  the deadline passed
@@ -60,17 +60,17 @@ pub(super) const SOCKETS_EXIT_CODES: &str = "\
 Exit codes:
   0  drained after a signal
   1  a bug, or killed by a second signal
-  2  a mistake in the configuration
-  5  an address can't be listened on";
+  2  a configuration error
+  5  can't listen on an address";
 
 pub(super) const RECOVER_EXIT_CODES: &str = "\
 Exit codes:
   0  recovered; without --apply, the directories can be used
   1  not confirmed, or a bug
-  2  a mistake in the arguments
+  2  invalid arguments
   3  a directory is in use, has an unknown format, or belongs to no member of
      this cluster
-  4  a directory is damaged
+  4  a directory is corrupt
   6  a disk failed or is full";
 
 #[cfg(test)]

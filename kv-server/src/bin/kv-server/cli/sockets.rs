@@ -125,5 +125,5 @@ fn count(text: &str) -> Result<usize, String> {
 fn size(text: &str) -> Result<usize, String> {
     let bytes: usize = flag_values::size(text).map_err(|error| error.to_string())?;
     let is_usable = (1 << 10..=1 << 40).contains(&(bytes as u64));
-    if is_usable { Ok(bytes) } else { Err("it can be 1KiB to 1TiB".to_owned()) }
+    if is_usable { Ok(bytes) } else { Err("it must be 1KiB to 1TiB".to_owned()) }
 }

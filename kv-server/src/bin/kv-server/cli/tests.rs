@@ -132,7 +132,7 @@ fn missing_and_invalid_settings_are_reported() {
     for bad in ["a", "1=a:1", ":1", "a:0", "a:x", "a:1,b"] {
         assert!(message(&["--data", "d", "--join", bad]).contains("HOST:PORT"), "{bad}");
     }
-    assert!(message(&["--data", "d", "--join", " , "]).contains("names nobody"));
+    assert!(message(&["--data", "d", "--join", " , "]).contains("is empty; pass --"));
     let one = ["--node", "1", "--cluster", "1=a:1", "--durability", "maybe"];
     assert!(message(&one).contains("sync or async"));
     let one = ["--node", "1", "--cluster", "1=a:1", "--engine", "rocks"];

@@ -37,8 +37,8 @@ put KEY VALUE --ttl 5s the same, and the key is deleted after that time; --keep-
 get KEY                read a key
 del KEY                delete a key; `del --prefix P --yes` deletes all that begin with P
 scan [PREFIX]          list keys; with --from A, --to B, --reverse, --limit N, --keys-only
-ttl KEY                the time that a key has left; --set 1m gives it a new one, --remove none
-incr KEY [BY]          add to a counter; --ttl 1m is for a new one
+ttl KEY                show a key's time to live; --set 1m changes it, --remove removes it
+incr KEY [BY]          add to a counter; --ttl 1m applies if the counter is new
 txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put,
                        del and incr; then `commit` or `abort`
 watch [PREFIX]         show changes until `unwatch`; with --key K, --initial, --keys-only
@@ -54,10 +54,10 @@ status                 nodes, shards, leaders
 \\heal                  restore all links
 \\join                  add a node
 \\drain 2               move all replicas of node 2 to other nodes; it stays a member
-\\remove 2              the same, and then remove node 2 for good; it may be dead
-\\sleep 2s              let time pass
+\\remove 2              the same, and then remove node 2 permanently; it may be dead
+\\sleep 2s              wait
 \\help                  this text
-\\quit                  end the cluster (or Ctrl-D)";
+\\quit                  stop the cluster (or Ctrl-D)";
 
 impl Command {
     /// Parses a line of playground input.
@@ -85,7 +85,8 @@ impl Command {
                         None => Ok(Self::Put(key.to_owned(), unquote(value)?, ttl)),
                         Some((value, "")) if ttl.is_none() => Ok(Self::PutKeepingTtl(key.to_owned(), unquote(value)?)),
                         Some(_) => {
-                            Err("--keep-ttl ends the line, and excludes --ttl: put hello world --keep-ttl".to_owned())
+                            Err("--keep-ttl must come last, and can't be used with --ttl: put hello world --keep-ttl"
+                                .to_owned())
                         }
                     }
                 }
@@ -119,7 +120,7 @@ impl Command {
 
             "\\help" | "help" | "?" => Ok(Self::Help),
             "\\quit" | "quit" | "exit" => Ok(Self::Quit),
-            _ => Err(format!("`{}` is no command; \\help lists them", shown(word.as_bytes()))),
+            _ => Err(format!("`{}` is not a command; \\help lists them", shown(word.as_bytes()))),
         }
     }
 }
@@ -172,7 +173,7 @@ fn split_first_word(text: &str) -> Result<(&str, &str), String> {
     };
     let (inside, rest) = text[1..].split_once(quote).ok_or_else(|| format!("a quote is not closed: {text}"))?;
     if !rest.is_empty() && !rest.starts_with(char::is_whitespace) {
-        return Err(format!("after a closing quote comes a space: {text}"));
+        return Err(format!("a closing quote must be followed by a space: {text}"));
     }
     Ok((inside, rest.trim()))
 }
@@ -184,7 +185,7 @@ fn unquote(text: &str) -> Result<String, String> {
     }
     match split_first_word(text)? {
         (inside, "") => Ok(inside.to_owned()),
-        _ => Err(format!("put all of it in quotes, or nothing: {text}")),
+        _ => Err(format!("quote all of it or none of it: {text}")),
     }
 }
 

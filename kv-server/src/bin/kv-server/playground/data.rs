@@ -142,16 +142,16 @@ impl SessionState {
                     })
                 });
                 self.watches.push(lines.map(|line| format!("watch: {line}")).boxed());
-                print_line("watching; `unwatch` ends it");
+                print_line("watching; `unwatch` stops it");
             }
             DataCommand::Unwatch => {
                 self.watches.clear();
-                print_line("all watches are ended");
+                print_line("all watches stopped");
             }
 
             DataCommand::Lock(lock) => {
                 let guard = lock.take(client, "playground".to_owned()).await?;
-                print_line(format_args!("OK fencing number {}; `unlock` releases it", guard.token()));
+                print_line(format_args!("OK fencing token {}; `unlock` releases it", guard.token()));
                 self.locks.insert(lock.name, guard);
             }
             DataCommand::Unlock { name } => {
@@ -179,7 +179,7 @@ impl SessionState {
         match line.to_ascii_lowercase().as_str() {
             "abort" => print_line("nothing was changed"),
             "commit" if draft.has_error => {
-                return Ok(refuse("a line was wrong, so nothing was changed; begin again"));
+                return Ok(refuse("a line was invalid, so nothing was changed; start over"));
             }
             "commit" => {
                 let committed = client.transact(statement::transaction(&draft.statements)).await?;
@@ -214,7 +214,7 @@ impl SessionState {
             name = lost => name,
         };
         self.locks.remove(&name);
-        format!("lock: {} is lost", shown(name.as_encoded_bytes()))
+        format!("lock: {} was lost", shown(name.as_encoded_bytes()))
     }
 
     /// Prints the events that a command caused, so that they appear before the next command.

@@ -123,7 +123,7 @@ async fn execute(session: &mut Session, script: &str) -> u8 {
         }
     }
     if session.open.is_in_transaction() {
-        return data::refuse("the transaction lacks its `commit`, so it changed nothing");
+        return data::refuse("the transaction has no `commit`, so it changed nothing");
     }
     0
 }

@@ -114,9 +114,11 @@ impl Session {
     async fn join(&mut self) -> u8 {
         let news = ProgressTracker::new();
         match news.run_unless_stalled(self.cluster.join_with(|_| {}, |waits| news.report_progress(waits))).await {
-            Some(Ok(node)) => report_result(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
+            Some(Ok(node)) => {
+                report_result(Ok(()), &format!("node {node} has joined; replicas will move to it gradually"))
+            }
             Some(Err(failure)) => report_result(Err(failure), ""),
-            None => self.report_stall("the new node did not become ready, and was ended").await,
+            None => self.report_stall("the new node did not become ready, and was stopped").await,
         }
     }
 
@@ -133,7 +135,7 @@ impl Session {
     async fn remove(&mut self, node: u64) -> u8 {
         let news = ProgressTracker::new();
         match news.run_unless_stalled(self.cluster.remove_with(node, |waits| news.report_progress(waits))).await {
-            Some(removed) => report_result(removed, &format!("node {node} is no member any more")),
+            Some(removed) => report_result(removed, &format!("node {node} is no longer a member")),
             None => self.report_stall(&format!("node {node} is not removed yet")).await,
         }
     }
@@ -143,7 +145,7 @@ impl Session {
         if let Ok(layout) = self.client.admin().layout().await {
             layout.sentences().into_iter().for_each(print_line);
         }
-        print_error(format!("{what}; \\join, \\restart or \\heal may help, and `status` shows what is under way"));
+        print_error(format!("{what}; \\join, \\restart or \\heal may help, and `status` shows what is in progress"));
         status::TIMEOUT
     }
 

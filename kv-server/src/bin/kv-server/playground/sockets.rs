@@ -52,7 +52,7 @@ impl Sockets {
             if let Ok(server) = server
                 && let Err(failure) = runtime.block_on(server.run(CancellationToken::new()))
             {
-                print_error(format_args!("the socket server has ended: {failure}"));
+                print_error(format_args!("the socket server stopped: {failure}"));
             }
         });
 

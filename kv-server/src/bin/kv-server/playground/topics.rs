@@ -104,7 +104,7 @@ impl Topics {
                     Err(error) => format!("{topic}: {error}"),
                 });
                 news.push(lines.boxed());
-                print_line("subscribed; `unwatch` ends it");
+                print_line("subscribed; `unwatch` stops it");
             }
             Self::Consume { topic, group } => {
                 let Some(delivery) = client.topic(topic).consume(group).claim(Duration::ZERO).await?.pop() else {

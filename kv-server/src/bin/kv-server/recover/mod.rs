@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
         text += "\n\nAuthentication stays on. Revocations that only lost nodes had are lost: check `kv user list`.";
     }
     if !arguments.apply {
-        print_line(format_args!("{text}\n\nNothing was changed. To go on like this:\n    {command}"));
+        print_line(format_args!("{text}\n\nNothing was changed. To proceed with this plan:\n    {command}"));
         return Ok(ExitCode::SUCCESS);
     }
     // The confirmation prompt follows this text, so print both to stderr.
@@ -123,7 +123,10 @@ impl RequiredConfirmations {
     fn confirm(&self, cluster: &LeftCluster, given: &Recover, command: &str) -> Result<(), Failure> {
         let is_asked = io::stdin().is_terminal() && io::stderr().is_terminal();
         let usage = |what: String| {
-            Err(Failure::new(Trouble::Configuration, format!("{what}. Nothing was changed. To go on:\n    {command}")))
+            Err(Failure::new(
+                Trouble::Configuration,
+                format!("{what}. Nothing was changed. To proceed:\n    {command}"),
+            ))
         };
 
         // Rerunning the same command after a failure must work, even if the failed run already removed the lost nodes.
@@ -134,12 +137,12 @@ impl RequiredConfirmations {
             if !lost.is_empty() {
                 let given = report::nodes(&ids(&lost));
                 let own = report::nodes(&ids(&self.lost));
-                return usage(format!("--lost-nodes names {given}, and lost are {own}"));
+                return usage(format!("--lost-nodes names {given}, but the recovery found {own} lost"));
             }
             if !is_asked {
                 return usage("the lost nodes must be named".to_owned());
             }
-            ask("Type the ids of the lost nodes, separated by commas, to go on: ", |answer| {
+            ask("To proceed, type the ids of the lost nodes, separated by commas: ", |answer| {
                 let typed = answer.split([',', ' ']).filter(|id| !id.is_empty()).map(str::parse);
                 typed.collect::<Result<BTreeSet<u64>, _>>().is_ok_and(|typed| typed == self.lost)
             })?;
@@ -150,11 +153,13 @@ impl RequiredConfirmations {
         if empty != self.empty_shards && !is_partly_done {
             if given.empty_shards.is_some() || !is_asked {
                 return usage(format!(
-                    "{} of which nothing is left must be accepted",
+                    "you must accept the complete loss of {}",
                     report::count(self.empty_shards, "shard")
                 ));
             }
-            ask("Type how many shards begin empty, to go on: ", |answer| answer.parse() == Ok(self.empty_shards))?;
+            ask("To proceed, type the number of shards that will start empty: ", |answer| {
+                answer.parse() == Ok(self.empty_shards)
+            })?;
         }
         Ok(())
     }
@@ -171,5 +176,5 @@ fn ask(question: &str, is_right: impl FnOnce(&str) -> bool) -> Result<(), Failur
     if read.is_ok() && is_right(answer.trim()) {
         return Ok(());
     }
-    Err(Failure::new(Trouble::Internal, "this is not what was asked for; nothing was changed"))
+    Err(Failure::new(Trouble::Internal, "the answer does not match; nothing was changed"))
 }

@@ -17,7 +17,7 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
         .nodes()
         .map(|left| {
             if lost_logs.contains(&left.node) {
-                return format!("node {}: {}, its log is gone or damaged", left.node, shown_path(left.path));
+                return format!("node {}: {}, its log is missing or corrupt", left.node, shown_path(left.path));
             }
             let written = humantime::format_rfc3339_seconds(left.written);
             format!("node {}: {}, its log was last written at {written}", left.node, shown_path(left.path))
@@ -27,8 +27,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
 
     if cluster.was_interrupted() {
         lines.push(
-            "A recovery of these directories did not end. What it said about losses still holds; what follows counts from \
-             there."
+            "A previous recovery of these directories did not finish. The losses that it reported still apply, in \
+             addition to those below."
                 .to_owned(),
         );
     }
@@ -37,8 +37,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
         let shards = cluster.damaged_shards(node);
         if !shards.is_empty() {
             lines.push(format!(
-                "{}: node {node} has checkpoints that can't be read, which the recovery skips. Check its disk. What follows \
-                 does not count on them.",
+                "{}: node {node} has checkpoints that can't be read, which the recovery skips. Check its disk. The \
+                 report below excludes them.",
                 shard_names(&shards)
             ));
         }
@@ -46,9 +46,9 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
         let shards = cluster.truncated_shards(node);
         if !shards.is_empty() {
             lines.push(format!(
-                "{}: the log of node {node} ends before its checkpoint. Its disk has lost synced writes, or the directory was \
-                 copied while the node ran. The recovery skips these replicas, and counts the node for no majority. If you \
-                 have a better copy, pass it instead.",
+                "{}: the log of node {node} ends before its checkpoint. Its disk has lost synced writes, or the \
+                 directory was copied while the node ran. The recovery skips these replicas, and does not count the \
+                 node toward a majority. If you have a better copy, pass it instead.",
                 shard_names(&shards)
             ));
         }
@@ -57,8 +57,8 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
 
     if !lost_logs.is_empty() && cluster.nodes().all(|left| !left.path.join(MAP_PATH).exists()) {
         lines.push(
-            "No directory has its file `map`. Without it the recovery ignores the checkpoints of replicas that were moved or \
-             split off. Put back the newest copy of that file, from any node."
+            "No directory has a `map` file. Without it the recovery ignores the checkpoints of replicas that were \
+             moved or split off. Put back the newest copy of that file, from any node."
                 .to_owned(),
         );
     }
@@ -67,12 +67,12 @@ pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     lines.extend(checkpoint_times(cluster, &lost_logs));
     if cluster.is_ahead_of_clock() {
         lines.push(
-            "The cluster's revisions are ahead of this machine's clock: check the clock. Until it has passed them, another \
-             recovery from copies can give lower revisions and fencing tokens than this one."
+            "The cluster's revisions are ahead of this machine's clock: check the clock. Until it catches up, \
+             another recovery from copies can issue lower revisions and fencing tokens than this one."
                 .to_owned(),
         );
     }
-    lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
+    lines.push("A recovery ends any upgrade hold: older versions will then reject these directories.".to_owned());
     lines.join("\n")
 }
 
@@ -88,7 +88,7 @@ fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String
     if !skipped.is_empty() {
         lines.push(format!("In {}, the recovery skips:", shown_path(path.join("checkpoints"))));
         lines.extend(skipped.iter().map(|reason| format!("  - {reason}")));
-        lines.push("If you have an intact copy of a missing or damaged file, put it back first.".to_owned());
+        lines.push("If you have an intact copy of a missing or corrupt file, put it back first.".to_owned());
     }
     if let Some(aside) = cluster.set_aside(node) {
         lines.push(format!(
@@ -108,7 +108,7 @@ fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<Strin
         .collect();
     let oldest = humantime::format_rfc3339_seconds(*times.iter().min()?);
     let newest = humantime::format_rfc3339_seconds(*times.iter().max()?);
-    Some(format!("By the times of their files, the checkpoints that go on were made from {oldest} to {newest}."))
+    Some(format!("According to their file times, the surviving checkpoints were made from {oldest} to {newest}."))
 }
 
 /// Returns one report line for each consequence of the recovery that the operator must know about.
@@ -141,32 +141,34 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
         let has = if shards.len() == 1 { "has" } else { "have" };
         let names = shard_names(shards);
         lines.push(match fate {
-            ShardOutcome::Whole => format!("{names} {has} all acknowledged writes: a majority of the replicas is left."),
+            ShardOutcome::Whole => {
+                format!("{names} {has} all acknowledged writes: a majority of the replicas is left.")
+            }
             ShardOutcome::Shortened { node, left, all } => format!(
-                "{names} can have lost the last acknowledged writes: {left} of {all} replicas {} left, and the newest is that \
-                 of node {node}.",
+                "{names} may have lost the last acknowledged writes: {left} of {all} replicas {} left, and the \
+                 newest is on node {node}.",
                 if *left == 1 { "is" } else { "are" }
             ),
-            ShardOutcome::Checkpoint => format!(
-                "{names} {has} lost every write since the last checkpoint that is whole. Deleted keys can come back."
-            ),
-            ShardOutcome::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
+            ShardOutcome::Checkpoint => {
+                format!("{names} {has} lost every write since the last intact checkpoint. Deleted keys may reappear.")
+            }
+            ShardOutcome::Gone => format!("{names} {has} lost everything, and will start empty: no replica is left."),
         });
     }
 
     if !is_whole {
         lines.push(
-            "Each shard goes on from a moment of its own, so a transaction over several shards can survive in part, such as \
-             half of a transfer. A backup is of one moment: if keys must agree with each other, use `kv restore` with a new \
-             cluster instead, and lose the writes since that backup."
+            "Each shard resumes from its own point in time, so a transaction over several shards can survive in \
+             part, such as half of a transfer. A backup is a single point in time: if keys must be consistent with \
+             each other, use `kv restore` with a new cluster instead, and lose the writes since that backup."
                 .to_owned(),
         );
     }
 
     if undecided > 0 {
         lines.push(format!(
-            "Up to {} at the end of the logs may not have been acknowledged. They count from now on, so writes that were \
-             answered as failed can come back.",
+            "Up to {} at the end of the logs may not have been acknowledged. They now count as committed, so writes \
+             that were reported as failed may reappear.",
             count(usize::try_from(undecided).unwrap_or(usize::MAX), "entry")
         ));
     }
@@ -174,17 +176,18 @@ fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<Strin
     if !recovery.lost.is_empty() {
         let (their, they_are) = if recovery.lost.len() == 1 { ("its", "it is") } else { ("their", "they are") };
         lines.push(format!(
-            "Lost for good: {}. Wipe {their} disks before {they_are} switched on again. A lost node that starts with its old \
-             data goes on with the old cluster, and software can't stop that.",
+            "Permanently lost: {}. Wipe {their} disks before {they_are} switched on again. A lost node that starts \
+             with its old data continues the old cluster, and kv can't prevent that.",
             nodes(&recovery.lost)
         ));
     }
 
     if is_whole && recovery.copies.is_empty() {
         lines.push(
-            "A majority is left of everything. If these are the directories that the nodes used last, the cluster needs no \
-             recovery: start these nodes, and replace the others with `kv node remove` and new, empty nodes. If they \
-             are restored copies, recover them: all writes since the copy are lost, and clients must notice."
+            "Every shard still has a majority of its replicas. If these are the directories that the nodes used \
+             last, the cluster needs no recovery: start these nodes, and replace the others with `kv node remove` \
+             and new, empty nodes. If they are restored copies, recover them: all writes since the copy are lost, \
+             and clients must notice."
                 .to_owned(),
         );
     }
@@ -209,8 +212,8 @@ pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
 
     if cluster.recovery().lost.is_empty() {
         return format!(
-            "The cluster goes on with {}. Start {them} as before. The cluster makes its other replicas anew by itself; `kv node \
-             list` shows how far it is.",
+            "The cluster continues with {}. Start {them} as before. The cluster rebuilds its other replicas \
+             automatically; `kv node list` shows the progress.",
             nodes(&members)
         );
     }
@@ -228,10 +231,10 @@ pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
     let moves = moves.collect::<String>();
 
     format!(
-        "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories, \
-         and with TLS or --insecure like the others:\n    \
-         kv-server serve --peers {address} --peer HOST:PORT --client HOST:PORT --data DIR\nThe cluster makes its replicas \
-         there by itself; `kv node list` shows how far it is.",
+        "{moves}The cluster continues with {}. Start {them} as before. Then start new machines with empty \
+         directories, and with TLS or --insecure like the others:\n    \
+         kv-server serve --peers {address} --peer HOST:PORT --client HOST:PORT --data DIR\n\
+         The cluster creates replicas there automatically; `kv node list` shows the progress.",
         nodes(&members)
     )
 }
@@ -331,7 +334,8 @@ mod tests {
         let text = describe_consequences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing]), &[])
             .join("\n");
         for part in [
-            "The list of members (the meta shard) and shards 2-3 can have lost the last acknowledged writes: 1 of 3 replicas is left",
+            "The list of members (the meta shard) and shards 2-3 may have lost the last acknowledged writes: \
+             1 of 3 replicas is left",
             "Shard 1 has all acknowledged writes",
             "Shard 4 has lost everything",
             "can survive in part",

@@ -131,7 +131,7 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
     round.second.files[4].hash = xxhash_rust::xxh3::xxh3_128(&bytes[..hashed]);
     bytes[hashed..].copy_from_slice(&round.second.files[4].hash.to_le_bytes());
     round.sender.disk.replace(path, bytes);
-    assert!(matches!(round.gather(), GatherOutcome::Failed(reason) if reason.contains("do not add up")));
+    assert!(matches!(round.gather(), GatherOutcome::Failed(reason) if reason.contains("do not match its digest")));
 }
 
 #[test]

@@ -210,7 +210,7 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
     machines.processes = Default::default();
 
     let report = machines.says("kv-server recover data/1", "--apply").await;
-    let advice = machines.says(quoted(&report, "kv-server recover data/1"), "The cluster goes on").await;
+    let advice = machines.says(quoted(&report, "kv-server recover data/1"), "The cluster continues").await;
     machines.start(0, &line);
     machines.wipe(1);
     machines.start(1, quoted(&advice, "kv-server serve --peers"));

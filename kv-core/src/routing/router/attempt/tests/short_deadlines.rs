@@ -22,7 +22,7 @@ fn asks(router: &mut Router, at: Time) -> Option<NodeId> {
 #[test]
 #[ignore = "slow"]
 fn a_short_deadline_that_passes_costs_its_caller_only() {
-    let late = Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at");
+    let late = Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was processed");
     let held = Error::overloaded("too much waits here", 20);
     for last in [
         LastResult::NoAnswer,

@@ -335,12 +335,12 @@ impl Keys {
             Some(node) => NodeId(node),
             None if has_no_id => NodeId(0),
             None if self.cluster.is_some() => {
-                return Err(config_error("no node id is given; pass --node ID, or set `node` in the file"));
+                return Err(config_error("no node id was given; pass --node ID, or set `node` in the file"));
             }
             None => {
                 return Err(config_error(
-                    "no cluster is given; pass `--peers HOST:PORT --peer HOST:PORT --data DIR`, with the same list in \
-                     --peers at every node. To choose ids yourself, pass --node ID and --cluster, or later --join",
+                    "no cluster was given; pass `--peers HOST:PORT --peer HOST:PORT --data DIR`, with the same list \
+                     in --peers at every node. To choose ids yourself, pass --node ID and --cluster, or later --join",
                 ));
             }
         };
@@ -349,7 +349,7 @@ impl Keys {
             Some(cluster) => parse_cluster(cluster)?,
             None if has_no_id => BTreeMap::new(),
             None => {
-                return Err(config_error("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT"));
+                return Err(config_error("no cluster was given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT"));
             }
         };
 
@@ -359,8 +359,8 @@ impl Keys {
             // empty, and would replace the real member or bootstrap a second cluster.
             None if node == NodeId(0) => {
                 return Err(config_error(
-                    "no data directory is given; with --peers or --join, pass `--data DIR`. If this node has run with \
-                     --node ID and without --data, its directory is data/ID",
+                    "no data directory was given; with --peers or --join, pass `--data DIR`. If this node has run \
+                     with --node ID and without --data, its directory is data/ID",
                 ));
             }
             None => PathBuf::from(format!("data/{node}")),
@@ -393,13 +393,13 @@ impl Keys {
         config.durability = match self.durability.as_deref() {
             None | Some("sync") => Durability::Sync,
             Some("async") => Durability::Async,
-            Some(other) => return Err(config_error(format!("durability is `{other}`; it is sync or async"))),
+            Some(other) => return Err(config_error(format!("durability is `{other}`; it must be sync or async"))),
         };
         match self.engine.as_deref() {
             None => {}
             Some("files") => config.index_on_files = true,
             Some(name) => {
-                let unknown = || config_error(format!("the engine is `{name}`; it is files, sled or redb"));
+                let unknown = || config_error(format!("the engine is `{name}`; it must be files, sled or redb"));
                 config.engine = Engine::named(name).ok_or_else(unknown)?;
             }
         }
@@ -450,16 +450,14 @@ fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure
         let (host, port) = part.rsplit_once(':').unwrap_or_default();
         if host.is_empty() || host.contains('=') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
             return Err(config_error(format!(
-                "`{part}` in `{key}` is not HOST:PORT, such as 127.0.0.1:7201; no id goes before it"
+                "`{part}` in `{key}` is not HOST:PORT, such as 127.0.0.1:7201; don't prefix it with an id"
             )));
         }
         Ok(part.to_owned())
     });
     let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
     if addresses.is_empty() {
-        return Err(config_error(format!(
-            "`{key}` names nobody; pass --{key} HOST:PORT, the address for peers of any member"
-        )));
+        return Err(config_error(format!("`{key}` is empty; pass --{key} HOST:PORT, the peer address of any member")));
     }
     Ok(addresses)
 }

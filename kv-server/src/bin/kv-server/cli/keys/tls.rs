@@ -15,7 +15,7 @@ impl Keys {
             Some("writes") => Audited::Writes,
             Some("reads") => Audited::Reads,
             Some(other) => {
-                return Err(config_error(format!("the audit is of `{other}`; it is of acts, writes or reads")));
+                return Err(config_error(format!("--audit is `{other}`; it must be acts, writes or reads")));
             }
         };
         let log = self.audit_log.clone();
@@ -31,7 +31,7 @@ impl Keys {
             Some("accept") => Some(TlsMode::Accept),
             Some("require") => Some(TlsMode::Require),
             Some(other) => {
-                return Err(config_error(format!("the TLS mode is `{other}`; it is off, accept or require")));
+                return Err(config_error(format!("the TLS mode is `{other}`; it must be off, accept or require")));
             }
         };
 
@@ -43,7 +43,7 @@ impl Keys {
             Some("off") => Some(ClientCertificates::Off),
             Some(other) => {
                 return Err(config_error(format!(
-                    "client certificates are `{other}`; they are or-token, required, optional or off"
+                    "client certificates are `{other}`; they must be or-token, required, optional or off"
                 )));
             }
         };
@@ -57,7 +57,7 @@ impl Keys {
             }
             (None, None, None) if mode.is_none() && matches!(clients, None | Some(ClientCertificates::Off)) => Ok(None),
             _ => Err(config_error(
-                "TLS needs all of --tls-cert, --tls-key and --tls-ca; `kv-server certificates` makes these files",
+                "TLS needs all of --tls-cert, --tls-key and --tls-ca; `kv-server certificates` creates these files",
             )),
         }
     }

@@ -171,7 +171,7 @@ mod tests {
     fn a_node_that_stops_for_nothing_is_noticed() {
         for (words, fails) in [
             ("the log's disk failed: log/1: the sync failed", false),
-            ("a batch was refused by the log, which is a bug of this program: out of order", true),
+            ("the log rejected a batch, which is a bug in kv: out of order", true),
         ] {
             let plan = Plan::draw(1, Options { light: true, ..Options::default() });
             let mut world = World::new(plan, Trace::new(None));
