@@ -1,23 +1,24 @@
-//! Named points: rare branches that a rule of safety or liveness needs. The core counts them, so that the simulator can
-//! report those that a run never reached.
+//! Coverage points: named, rarely taken branches that a safety or liveness rule depends on. The core counts how often
+//! each is reached, so that the simulator can report those that a run never covered.
 //!
-//! A rule is only as well tested as the moments in which it matters. `point!(Name)` marks such a moment; the list
-//! below describes it in a sentence. A long run fails if it never reaches a point: either the generator is
-//! too tame, or the branch can't be reached any more.
+//! A rule is only tested if the situation that it handles actually occurs. `point!(Name)` marks such a situation, and
+//! the list below describes each in a sentence. A long simulation fails if it never reaches a point, which means that
+//! either the scenario generator isn't aggressive enough or the branch has become unreachable.
 //!
-//! Counts are kept for the calling thread only, as a simulation runs on one thread: [`take`] gives what was counted
-//! since the last call.
+//! Counts are thread-local, because a simulation runs on a single thread. [`take`] returns the counts since the
+//! previous call.
 //!
-//! Invariant: nothing in the core reads the counts, so that no turn depends on them. They are in every build: to count
-//! costs about a nanosecond, at places that are rare, and a Cargo feature would have the core built twice (the server
-//! must not depend on which other crates are built).
+//! Invariant: nothing in the core reads the counts, so they never affect its behaviour. They are compiled into every
+//! build, because counting takes about a nanosecond in rarely executed code, and a Cargo feature would cause the core
+//! to be built twice (the server must not depend on which other crates are built).
 //!
-//! *Left out*: events that are no branch of the core (faults of disks and networks), and branches that only a dishonest
-//! peer or a damaged disk can cause: each of those has a test that names it.
+//! *Not covered*: events that aren't branches in the core, such as disk and network faults, and branches that only a
+//! malicious peer or a corrupt disk can trigger. Each of those has a dedicated test.
 
 use std::cell::Cell;
 
-/// Counts that a point of [`Point`] was reached; with a condition, if that holds.
+/// Records that the named coverage [`Point`] was reached. `point!(Name if condition)` only records it if the condition
+/// holds.
 macro_rules! point {
     ($name:ident) => {
         $crate::points::reached($crate::points::Point::$name)
@@ -31,17 +32,17 @@ macro_rules! point {
 
 macro_rules! points {
     ($($name:ident: $sentence:literal,)*) => {
-        /// A place in the core that is worth coming to.
+        /// A coverage point: a rarely taken branch in the core that simulations are expected to reach.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Point {
             $(#[doc = $sentence] $name,)*
         }
 
         impl Point {
-            /// All of them.
+            /// All coverage points, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// Its name.
+            /// Returns the coverage point's variant name, for example `"TornBlockCut"`.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -49,7 +50,7 @@ macro_rules! points {
                 }
             }
 
-            /// A sentence that describes it.
+            /// Returns a one-sentence description of the situation that the coverage point marks.
             #[must_use]
             pub fn sentence(self) -> &'static str {
                 match self {
@@ -185,14 +186,14 @@ points! {
     RefusedForEpoch: "a request was refused because its map was old",
     RefusedForArc: "a request was refused because its key lies elsewhere",
 
-    // The client's router.
+    // The client's request router.
     OperationHeldBack: "a client held an operation back from an overloaded node",
     NodeRetried: "a client tried a node again that had failed",
     SessionRenewed: "a client replaced a session that had expired, and sent its write again",
     UncertainWriteResent: "a write of unknown outcome was sent again in its session",
     UncertainWriteGivenUp: "a write of unknown outcome without a session was given up",
 
-    // The log in memory and on the disk.
+    // The in-memory Raft log and the WAL.
     SuffixTruncated: "entries that conflict with the leader's were overwritten in the log in memory",
     ReadyWaitedForEarlier: "a Ready that needs no sync waited for one before it that does",
     RecordsCut: "records that were put in together were cut into several blocks",
@@ -242,11 +243,11 @@ points! {
     QuiescentReplicaWoken: "a quiescent replica was woken",
     WokenUnsent: "a quiescent replica was woken in the turn in which it was to send a heartbeat, or to answer one",
 
-    // Bounds.
+    // Resource limits.
     AppendWithoutEntries: "a follower at its log's bound took an append for one without entries",
     TablesFull: "a replica stopped applying until a checkpoint has taken a memtable over",
 
-    // Checkpoints and what they allow to give up.
+    // Checkpoints, and the log truncation and compaction that follow them.
     CheckpointWaited: "a checkpoint was due while the one before was being written",
     CheckpointHadNoSpace: "a checkpoint was put off because the disk was full",
     CheckpointFailed: "a checkpoint could not be made of what the key index says",
@@ -285,14 +286,14 @@ points! {
     CompactionFoundCorruption: "a merge found a damaged file",
     CompactionAbandoned: "a merge was given up because its replica is loaded anew",
 
-    // Marks.
+    // Checkpoint marks.
     MarkSkipped: "a replica was too busy for a mark, and skipped it",
     MarkOverdue: "a replica at its bounds made a checkpoint without waiting for a mark any longer",
     StateDivergedFromQuorum: "a replica gave its state up because a majority holds another",
     StatesDisputed: "replicas hold different states and none has a majority: they answered no client",
     DisputeSettled: "a dispute about states ended",
 
-    // Taking a checkpoint over.
+    // Transferring and installing checkpoints.
     SnapshotNotYet: "a leader had no checkpoint new enough for a follower that needs one",
     OfferRefused: "an offer of a checkpoint was refused",
     OfferOfWhatIsHere: "a snapshot was offered to a replica that has all of it in its log",
@@ -333,7 +334,7 @@ points! {
     TimeoutWhileInstalling: "an election timeout passed while a snapshot was being installed",
     TimeoutNowWhileInstalling: "a replica was told to campaign at once while it installed a snapshot",
 
-    // Cuts and pins.
+    // Snapshot cuts and pins.
     CutShared: "several snapshots shared a cut",
     CutWaitedForARest: "a node refused a cut because it had held its writes too recently",
     CutRelayed: "a third node passed a message of a cut on",
@@ -354,7 +355,7 @@ points! {
     PinGaveUpMemory: "a pin was dropped because the memtables needed its memory",
     PinGaveUpDisk: "a pin was dropped because the disk needed the room of its files",
 
-    // Founding.
+    // Cluster bootstrap.
     BoundAnew: "a member was asked to bind to another incarnation, and drew a new one for itself",
     BootstrapSettingsDiffered: "a member gave way to another that was started with other settings",
     RecordNotAdopted: "a founding record was not adopted: it names another incarnation or comes from another",
@@ -364,7 +365,7 @@ points! {
 }
 
 impl Point {
-    /// How many there are.
+    /// The number of coverage points.
     pub const COUNT: usize = Self::ALL.len();
 }
 
@@ -372,7 +373,7 @@ thread_local! {
     static COUNTS: [Cell<u64>; Point::COUNT] = const { [const { Cell::new(0) }; Point::COUNT] };
 }
 
-/// How often each point was reached.
+/// The number of times that each coverage point was reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counts([u64; Point::COUNT]);
 
@@ -383,13 +384,13 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// The count of one point.
+    /// Returns the number of times that `point` was reached.
     #[must_use]
     pub fn of(&self, point: Point) -> u64 {
         self.0[point as usize]
     }
 
-    /// Adds other counts.
+    /// Adds the counts in `other` to these counts.
     pub fn add(&mut self, other: &Self) {
         for (own, other) in self.0.iter_mut().zip(other.0) {
             *own += other;
@@ -397,7 +398,7 @@ impl Counts {
     }
 }
 
-/// Counts that a point was reached in this thread.
+/// Increments the current thread's count for a coverage point.
 pub(crate) fn reached(point: Point) {
     COUNTS.with(|counts| {
         let count = &counts[point as usize];
@@ -405,7 +406,7 @@ pub(crate) fn reached(point: Point) {
     });
 }
 
-/// The counts of this thread since the last call.
+/// Returns the current thread's coverage counts since the previous call, and resets them to zero.
 #[must_use = "these counts are not told again"]
 pub fn take() -> Counts {
     COUNTS.with(|counts| Counts(std::array::from_fn(|at| counts[at].take())))

@@ -1,10 +1,12 @@
-//! A leader's part in a [backup](crate::model::backup).
+//! A shard leader's role in a [backup](crate::model::backup).
 //!
-//! It is in memory only. It ends with the leader's term or its state, after a time, and before it would make the shard
-//! refuse writes for lack of checkpoints. Each later step of that backup fails then.
+//! This state is only kept in memory. It is discarded when the leader's term ends or its state is lost, after a
+//! timeout, and before the paused checkpoints would make the shard reject writes. All later steps of that backup then
+//! fail.
 //!
-//! From level 5 on, a [cut](super::cut) appends the mark, holds the writes and asks for the proof. The client's steps
-//! only collect the results. Below that level the client's steps do all three.
+//! From cluster level 5 on, a [cut](super::cut) appends the checkpoint mark, holds back writes and requests the
+//! leadership confirmation, and the client's steps only collect the results. Below that level, the client's steps do
+//! all three.
 
 use super::{Replica, requests::ConfirmationId};
 use crate::{
@@ -19,37 +21,39 @@ use crate::{
     turn::{Context, io::Answer},
 };
 
-/// Before and after the hold, a leader proposes no marks of its own for so many microseconds after the last step.
+/// How long a leader suspends its own checkpoint marks after each backup step, in microseconds. Applies before and
+/// after the write hold.
 const PAUSE_MICROS: u64 = 30_000_000;
-/// A pause that has lasted so long ends when the node needs checkpoints to take writes.
+/// How long a backup may suspend checkpoints while the node needs them in order to accept writes, in microseconds.
+/// After that, the backup is aborted.
 const PAUSE_UNDER_PRESSURE_MICROS: u64 = 10_000_000;
 
-/// The backup in which a leader takes part.
+/// A shard leader's state for the backup that it is taking part in.
 pub(super) struct LeaderBackup {
     id: CutId,
     term: Term,
-    /// Whether the meta shard's leader runs the cut, and not the client.
+    /// Whether the meta shard's leader coordinates the backup cut, rather than the client.
     is_coordinated: bool,
     stage: Stage,
-    /// The stage has begun at this time of the steady clock.
+    /// When the current stage began, on the steady clock.
     since: Time,
-    /// The backup ends at this time.
+    /// The deadline at which the leader abandons the backup.
     until: Time,
-    /// The last request for the stage and the time of its arrival, until it is answered.
+    /// The unanswered client request for the current stage, if any, and the time at which it arrived.
     waiting: Option<(RequestId, Time)>,
-    /// The index of the mark, once that is proposed.
+    /// The log index of the backup's checkpoint mark, once it has been proposed.
     mark: Option<LogIndex>,
-    /// The state at the mark, once that is applied.
+    /// The shard's state at the backup's checkpoint mark, once the mark has been applied.
     marked: Option<AppliedState>,
-    /// The proof that no other replica has led until the end of the hold.
+    /// The leadership confirmation which shows that no other replica became leader before the write hold ended.
     confirmation: Option<ConfirmationId>,
 }
 
-/// The client's last step.
+/// The most recent backup step that the client requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// With the last entry that must be applied before the answer.
+    /// The write hold step, with the log index that must be applied before responding.
     Hold(LogIndex),
     Mark,
     Confirm,
@@ -77,7 +81,7 @@ impl LeaderBackup {
         self.until = now.plus_micros(micros);
     }
 
-    /// Whether the client's steps keep the leader from proposing.
+    /// Returns whether a client-driven backup is currently keeping the leader from proposing writes.
     pub(super) fn holds_writes(&self) -> bool {
         !self.is_coordinated && matches!(self.stage, Stage::Hold(_) | Stage::Mark)
     }
@@ -90,9 +94,10 @@ impl LeaderBackup {
 }
 
 impl Replica {
-    /// Takes one of the four steps that a leader does.
+    /// Handles one of the four backup steps that a shard leader performs: `Prepare`, `Hold`, `Mark` or `Prove`.
     pub(crate) fn backup_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
-        // The backup may have run out of time or lost its leader since the last turn, and must take no step then.
+        // The backup may have timed out, or the replica may have lost leadership, since the last turn. It must not take
+        // another step in that case.
         self.advance_backup(cx);
         match self.begin_stage(id, step, cx) {
             Ok(backup) => backup.waiting = Some((request, cx.steady)),
@@ -102,8 +107,8 @@ impl Replica {
 
     fn begin_stage(&mut self, id: CutId, step: BackupStep, cx: &mut Context<'_>) -> Result<&mut LeaderBackup, Error> {
         self.requests.check_backup(&self.consensus, &self.machine, cx)?;
-        // A leader takes part in one backup at a time, and the newest wins. Its own marks pause, so that no replica is
-        // still busy with a checkpoint when the backup's mark comes.
+        // A leader takes part in one backup at a time, and the newest wins. Its regular checkpoint marks are suspended,
+        // so that no replica is still busy with a checkpoint when the backup's mark arrives.
         if step == BackupStep::Prepare && self.backup.as_ref().is_none_or(|backup| backup.id != id) {
             self.end_backup("another backup has begun", cx);
             self.machine.marks.is_paused = true;
@@ -114,20 +119,21 @@ impl Replica {
         let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
         let backup = self.backup.as_mut().filter(|backup| backup.id == id).ok_or_else(is_over)?;
 
-        // The steps must come in their order, and each only after the last one was answered.
+        // Steps must arrive in order, and each only after the previous one was answered.
         match (backup.stage, step, backup.is_coordinated) {
             (Stage::Prepare, BackupStep::Prepare, _) => {
-                // The caller has given the earlier request up.
+                // The client has abandoned its earlier request.
                 backup.answer(BackupAnswer::Pending, cx);
                 backup.until = cx.steady.plus_micros(PAUSE_MICROS);
             }
             _ if backup.waiting.is_some() => return Err(is_over()),
 
             (Stage::Prepare, BackupStep::Hold { .. }, true) => {
-                // The cut holds the writes, so this step waits for no entry.
+                // The cut holds back the writes, so this step doesn't wait for any entry.
                 backup.begin(Stage::Hold(LogIndex(0)), cx.steady, PAUSE_MICROS);
             }
-            // The meta shard's `Hold` goes to the coordinator, so that shard comes here from `Prepare`.
+            // The meta shard's `Hold` is handled by the cut coordinator, so that shard gets here directly from
+            // `Prepare`.
             (Stage::Prepare | Stage::Hold(_), BackupStep::Mark, true) if backup.mark.is_some() => {
                 backup.begin(Stage::Mark, cx.steady, PAUSE_MICROS);
             }
@@ -144,7 +150,8 @@ impl Replica {
                 }
             }
             (Stage::Mark, BackupStep::Prove, false) => {
-                // All marks are applied, so writes need not wait for the proof.
+                // All shards have applied their marks, so writes can resume without waiting for the leadership
+                // confirmation.
                 backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS);
                 self.confirm_backup_leadership(id);
             }
@@ -153,26 +160,28 @@ impl Replica {
         self.backup.as_deref_mut().ok_or_else(is_over)
     }
 
-    /// Whether this leader has prepared this backup, and waits for a cut to append its mark.
+    /// Returns whether this leader has prepared backup `id` and is waiting for a coordinated cut to append its
+    /// checkpoint mark.
     pub(crate) fn awaits_cut_of(&self, id: CutId) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.is_coordinated && backup.mark.is_none())
     }
 
-    /// Appends the backup's mark, ahead of all queued commands. False if the log takes none now.
+    /// Appends the backup's checkpoint mark to the Raft log, ahead of all queued commands. Returns `false` if the mark
+    /// can't be proposed right now.
     pub(super) fn append_mark(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(backup) = &mut self.backup else { return false };
         backup.mark = self.requests.propose_mark(&mut self.consensus, &self.machine, cx);
         backup.mark.is_some()
     }
 
-    /// The hold of this backup has lasted for as long as it had to.
+    /// Requests a leadership confirmation for backup `id`, once its write hold is no longer needed.
     pub(super) fn confirm_backup_leadership(&mut self, id: CutId) {
         if let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) {
             backup.confirmation = Some(self.requests.request_confirmation());
         }
     }
 
-    /// Answers the step whose wait is over, and ends a backup that can't go on.
+    /// Responds to the pending backup step if it has completed, and aborts the backup if it can't continue.
     #[cold]
     pub(super) fn advance_backup(&mut self, cx: &mut Context<'_>) {
         let state = self.applied_state(cx);
@@ -181,15 +190,15 @@ impl Replica {
             return self.end_backup("the leader has changed", cx);
         };
 
-        // A backup gives way to writes. Its pause keeps back the checkpoints that free memtables and log.
+        // Writes take priority over a backup, which suspends the checkpoints that free memtables and the Raft log.
         let is_under_pressure = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
         let blocks_writes = is_under_pressure && cx.steady.micros_since(backup.since) >= PAUSE_UNDER_PRESSURE_MICROS;
         if cx.steady >= backup.until || blocks_writes || machine.marks.is_unconfirmed_full() {
             return self.end_backup("the cut took too long; disks or links are slow, or there are too many writes", cx);
         }
 
-        // A replica that is still writing a checkpoint would skip the backup's mark, so Prepare waits until the last
-        // mark is settled.
+        // A replica that is still writing a checkpoint would skip the backup's mark, so `Prepare` waits until the
+        // previous mark is settled.
         let is_ready = || {
             !machine.is_checkpoint_in_progress()
                 && !requests.has_mark()
@@ -207,8 +216,8 @@ impl Replica {
             (Stage::Confirm, Some(marked)) if is_confirmed => {
                 backup.answer(BackupAnswer::Done, cx);
                 if !machine.is_checkpoint_in_progress() && machine.checkpoint_index() != Some(marked.index) {
-                    // The checkpoint of the mark is neither being written nor the newest one, so the backup would wait
-                    // for it in vain.
+                    // The mark's checkpoint is neither in progress nor the latest one, so the backup would wait for it
+                    // forever.
                     self.end_backup("the leader has skipped the mark", cx);
                 }
             }
@@ -216,23 +225,26 @@ impl Replica {
         }
     }
 
-    /// A mark was just applied, which may be the backup's.
+    /// Handles a checkpoint mark that was just applied. If it is the backup's mark, records the shard's state at that
+    /// point.
     pub(super) fn mark_applied(&mut self, cx: &mut Context<'_>) {
         if let (Some(state), Some(backup)) = (self.applied_state(cx), &mut self.backup)
             && (backup.mark, backup.term) == (Some(state.index), state.term)
         {
             backup.marked = Some(state);
-            // No further entry need follow, and the followers begin their checkpoints only when they hear of the commit.
+            // There may be no further entry to carry the commit index, and followers only start their checkpoints once
+            // they know that the mark is committed.
             self.consensus.broadcast_commit();
         }
     }
 
-    /// Whether this leader pauses its marks for this backup, and holds no writes for it.
+    /// Returns whether this leader has suspended its checkpoint marks for backup `id` without holding back writes for
+    /// it.
     pub(crate) fn pauses_for(&self, id: CutId) -> bool {
         self.backup.as_ref().is_some_and(|backup| backup.id == id && !backup.holds_writes())
     }
 
-    /// Lengthens that pause.
+    /// Extends the time for which this leader suspends its checkpoint marks for backup `id`.
     pub(crate) fn renew_pause(&mut self, id: CutId, now: Time) {
         if self.pauses_for(id)
             && let Some(backup) = &mut self.backup
@@ -241,7 +253,7 @@ impl Replica {
         }
     }
 
-    /// Ends this backup, if the replica still takes part in it.
+    /// Ends this replica's part in backup `id`, if that backup is still active.
     pub(crate) fn release_backup(&mut self, id: CutId, cx: &mut Context<'_>) {
         if self.backup.as_ref().is_some_and(|backup| backup.id == id) {
             self.end_backup("the cut failed, or the backup was abandoned", cx);
@@ -254,7 +266,8 @@ impl Replica {
         backup.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
     }
 
-    /// Whether the checkpoint at a mark is the confirmed one here, or may still become it.
+    /// Returns whether the checkpoint at log index `mark` is this replica's confirmed checkpoint, or can still become
+    /// it.
     pub(crate) fn may_confirm(&self, mark: LogIndex) -> bool {
         let may_write = |applied| applied < mark || self.machine.is_checkpoint_in_progress();
         self.confirmed_index() <= Some(mark)

@@ -1,5 +1,4 @@
-//! A cluster when nothing goes wrong, on a perfect network and disk. Its behaviour when things go wrong is the
-//! simulator's to show.
+//! Tests of a cluster's normal operation, with a perfect network and disk. The simulator covers behaviour under faults.
 
 use bytes::Bytes;
 
@@ -192,7 +191,8 @@ fn what_a_node_queues_for_itself_answers_nobody_when_the_leadership_goes() {
     let other = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     let mut own = cluster.nodes[&leader].map().nodes.iter().find(|node| node.node == leader).unwrap().clone();
     own.client_address = "elsewhere:2".to_owned();
-    // The description waits for the end of the hand-over, and finds that it can't be proposed here any more.
+    // The node's address update waits for the leadership transfer to finish, and then can no longer be proposed on this
+    // node.
     cluster.ask(leader, META_SHARD, Operation::TransferLeader { to: other });
     cluster.inputs.get_mut(&leader).unwrap().extend([Input::Describe(own), Input::Tick]);
     cluster.settle();
@@ -256,7 +256,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
         (follower.active, follower.snapshot, status.commit.0 - follower.matched.0)
     };
 
-    // The follower counts as active also at the moments at which raft forgets who answered.
+    // The follower must count as active even right after Raft clears its `recent_active` flags.
     for _ in 0..30 {
         cluster.run_ticks(1);
         assert_eq!(seen(&cluster), (true, false, 0));
@@ -270,7 +270,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
         let name = format!("k{}", round % 7);
         cluster.answer(leader, shard, put(write(&name, &"v".repeat(200)), Durability::Sync)).unwrap();
     }
-    // Marks are entries too.
+    // Checkpoint marks are log entries too, so the lag can exceed the number of writes.
     let (active, snapshot, lag) = seen(&cluster);
     assert!(!active, "{lag}");
     assert!(!snapshot, "{lag}");
@@ -314,14 +314,14 @@ fn requests_queued_during_a_leader_transfer_are_bounded_in_bytes() {
     let asked: Vec<_> =
         (0..40).map(|_| cluster.ask(leader, shard, put(write("a", &large), Durability::Sync))).collect();
     cluster.settle();
-    // The pacer passes a part of such a burst on with the next tick.
+    // The write pacer defers part of such a burst to the next tick.
     cluster.run_ticks(1);
     let refused = asked.iter().filter_map(|id| cluster.hooks.replies.get(id)).map(|reply| reply.as_ref().unwrap_err());
     assert!(
         refused.clone().all(|error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied))
     );
     assert_eq!(refused.count(), 40 - 8, "8 of a MiB each may wait");
-    // The hand-over comes to nothing, and those that waited are written.
+    // The leadership transfer times out, and the queued writes are then applied.
     cluster.run_ticks(2 * Settings::default().election_ticks);
     let written = asked.iter().filter(|id| cluster.hooks.replies.get(id).is_some_and(Result::is_ok)).count();
     assert_eq!(written, 8);

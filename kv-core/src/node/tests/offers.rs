@@ -1,4 +1,4 @@
-//! Offers of snapshots that no honest leader makes.
+//! Tests Raft snapshot offers that a correct leader would never send.
 
 use super::*;
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     },
 };
 
-/// A cluster of three with entries in shard 1, its leader, and another node.
+/// Starts a three-node cluster with a few entries in shard 1. Returns the cluster, the shard's leader and one follower.
 fn cluster() -> (Cluster, NodeId, NodeId) {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let leader = cluster.leader(ShardId(1));
@@ -32,7 +32,8 @@ fn header(cluster: &Cluster, node: NodeId) -> StateHeader {
     cluster.nodes[&node].replicas.get(ShardId(1)).unwrap().state().unwrap().header().clone()
 }
 
-/// The leader's offer of a snapshot at this place, in a message of this term.
+/// Builds a snapshot offer from the leader for the log position `index` and `term`, carried in a Raft message with term
+/// `of`.
 fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: Term, of: Term) -> Input {
     let (from, to) = (status(cluster, leader).replica, status(cluster, to).replica);
     let configuration = header(cluster, leader).configurations.last().unwrap().1.clone();
@@ -61,7 +62,7 @@ fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, index: LogIndex, term: T
     Input::Peer { from: leader, message }
 }
 
-/// The outputs of a node for it.
+/// Runs one event loop turn on `node` with the given input, and returns the outputs.
 fn take(cluster: &mut Cluster, node: NodeId, input: Input) -> Vec<Output> {
     let mut inputs = vec![input];
     let mut outputs = Vec::new();
@@ -76,7 +77,8 @@ fn stages(outputs: &[Output]) -> bool {
         .any(|output| matches!(output, Output::Checkpoint(job) if matches!(**job, CheckpointJob::Stage { .. })))
 }
 
-/// Whether the sender is told how its stream has ended.
+/// Returns whether `outputs` notify the sender that its snapshot stream ended, successfully if `well` is set and
+/// unsuccessfully otherwise.
 fn ends(outputs: &[Output], well: bool) -> bool {
     outputs.iter().any(|output| {
         let Output::Send { message: PeerMessage::SnapshotEnd { complete, .. }, .. } = output else { return false };
@@ -108,7 +110,7 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
         let (mut cluster, leader, follower) = cluster();
         let here = status(&cluster, follower);
         let at = LogIndex(here.commit.0 - below);
-        // Raft would put the one at the commit index in place of entries that are committed and applied.
+        // Raft would let the snapshot at the commit index replace entries that are already committed and applied.
         let offer = offer(&cluster, leader, follower, at, Term(here.last_term.0 + 1), Term(here.term.0 + 1));
         let outputs = take(&mut cluster, follower, offer);
         assert!(quarantined(&outputs).is_some_and(|reason| reason.contains("committed here")), "{outputs:?}");
@@ -122,7 +124,7 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
 fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too() {
     let (mut cluster, leader, follower) = cluster();
     let here = status(&cluster, follower);
-    // It stands right behind what is here, and as yet nothing can be said against it.
+    // The snapshot is just past the end of the follower's log, so nothing contradicts it yet.
     let (index, term) = (here.last_index.next(), Term(here.term.0 + 1));
     let offer = offer(&cluster, leader, follower, index, term, term);
     let Input::Peer { message: PeerMessage::SnapshotOffer { manifest, .. }, .. } = &offer else { unreachable!() };
@@ -130,7 +132,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     let outputs = take(&mut cluster, follower, offer);
     assert!(stages(&outputs), "{outputs:?}");
 
-    // Meanwhile that index is committed, with an entry of another term.
+    // Meanwhile, an entry from a different term is committed at that index.
     let header = header(&cluster, leader);
     cluster.perform(follower, outputs);
     cluster.hooks.other_jobs.clear();

@@ -1,4 +1,4 @@
-//! Writers that are faster than the checkpoints of their node.
+//! Tests write pacing when clients write faster than the node can checkpoint.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn put_a_new_key(cluster: &mut Cluster) -> RequestId {
     cluster.ask(NODE, shard, put(write(&name, &"v".repeat(4 * KIB)), Durability::Sync))
 }
 
-/// A node whose checkpoints never end, and whose log in memory is full.
+/// Starts a node whose checkpoints never finish, and fills its in-memory Raft log.
 fn full_node() -> Cluster {
     let mut cluster = with_a_slow_disk(1, &Settings { kept_bytes_max: 16 * KIB, ..Settings::default() });
     for _ in 0..30 {
@@ -37,7 +37,7 @@ fn fast_writers_are_slowed_down_and_none_is_refused() {
         let mut cluster = with_a_slow_disk(shards, &settings);
         let mut open = Vec::new();
         for tick in 0..100 {
-            // Eight callers, each with up to four puts in a tick.
+            // Simulate eight clients, each sending up to four puts per tick.
             for _ in 0..4 {
                 while open.len() < 8 {
                     open.push((put_a_new_key(&mut cluster), tick));
@@ -99,7 +99,7 @@ fn put_a_long_value(cluster: &mut Cluster) -> RequestId {
     cluster.ask(NODE, ShardId(1), put(write("long", &"v".repeat(32 * KIB)), Durability::Sync))
 }
 
-/// A node whose checkpoints never end, and whose log has taken all long writes that it will.
+/// Starts a node whose checkpoints never finish, and fills its Raft log until it accepts no more large writes.
 fn node_full_of_long_values() -> Cluster {
     let mut cluster = with_a_slow_disk(1, &Settings { kept_bytes_max: 256 * KIB, ..Settings::default() });
     for _ in 0..30 {
@@ -153,7 +153,7 @@ fn beside_long_writes_short_ones_pass_the_bound_of_the_logs_by_an_eighth_and_no_
         cluster.run_ticks(1);
     }
 
-    // The node notices each bound only at the tick after the write that has passed it.
+    // The node only detects each limit on the tick after the write that exceeded it.
     let log_bytes = cluster.nodes[&NODE].replicas.get(ShardId(1)).unwrap().log_bytes();
     assert!((144 * KIB..156 * KIB).contains(&log_bytes), "{log_bytes} bytes");
 }

@@ -1,15 +1,16 @@
-//! A partner that lies in its pings and in its answers to them.
+//! Tests a peer that sends false data in its pings and ping responses.
 //!
-//! The fuzzer's nodes stay at the first level, where they measure nobody. Here the lies reach medians and verdicts.
+//! The fuzzer's nodes stay at the first cluster level, where they don't measure their peers. In these tests, the false
+//! data reaches the medians and the slow node detection.
 
 use super::*;
 use crate::turn::message::{Ping, Pong, SlowReason};
 
 const LIAR: NodeId = NodeId(3);
-/// Enough for the lies to replace all samples of a median.
+/// Number of ticks needed for the false values to replace every sample behind a median.
 const LYING_TICKS: u64 = 120;
 
-/// Runs a tick in which these two replace every ping and every answer of the liar.
+/// Runs one tick in which every ping and ping response from the `LIAR` node is replaced with `ping` and `pong`.
 fn tick_with_lies(cluster: &mut Cluster, ping: Ping, pong: Pong) {
     cluster.run_ticks(1);
 
@@ -55,7 +56,8 @@ fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
             let status = cluster.nodes[&honest].status();
             assert_eq!(status.slow, None, "node {honest} after {ping:?} and {pong:?}");
 
-            // The lies were taken: an answer from the future took no time, and one from the start took seconds.
+            // The false values were accepted: a response with a future timestamp took no time, and one with timestamp
+            // zero took seconds.
             let (_, micros) = status.round_trips.into_iter().find(|(partner, _)| *partner == LIAR).unwrap();
             assert_eq!(micros > 1_000_000, sent == Time(0), "{micros} microseconds after {pong:?}");
         }

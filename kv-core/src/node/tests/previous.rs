@@ -1,4 +1,5 @@
-//! Small commands that return large values: the memory that they take, at admission, in an entry, and where nobody waits.
+//! Tests the memory used by small commands that return large values: at admission, within a log entry, and when no
+//! client is waiting for the result.
 
 use super::*;
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
 
 const KEYS: usize = 12;
 
-/// One node with room for four large answers in a turn.
+/// Starts a single-node cluster whose response budget per event loop turn fits four maximum-size values.
 fn tight() -> (Cluster, ShardId, NodeId) {
     let mut cluster = Cluster::start(1, 1, &Settings { answer_bytes_max: 4 * VALUE_BYTES_MAX, ..Settings::default() });
     cluster.raise_level();

@@ -1,18 +1,18 @@
-//! Reads of bounded age at a replica that does not lead: which nodes' answers to its probes count, and which nodes'
-//! probes are heard.
+//! Tests bounded-staleness reads on a follower: whose responses to its ReadIndex requests (probes) it accepts, and
+//! whose probes the leader answers.
 
 use super::*;
 
 const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: 1_000_000 };
 
-/// A cluster of five, of which three hold `a`'s shard.
+/// A five-node cluster in which three nodes have a replica of the shard that holds key `a`.
 struct Fixture {
     cluster: Cluster,
     shard: ShardId,
     leader: NodeId,
-    /// The other two that hold it.
+    /// The two nodes with a follower replica of the shard.
     followers: [NodeId; 2],
-    /// One that does not.
+    /// A node that has no replica of the shard.
     stranger: NodeId,
 }
 
@@ -26,7 +26,7 @@ fn place(settings: &Settings) -> Fixture {
 }
 
 impl Fixture {
-    /// One turn of a node; its outputs reach no other.
+    /// Runs one event loop turn on `node` and returns its outputs without delivering them.
     fn turn(&mut self, node: NodeId) -> Vec<Output> {
         let mut inputs = std::mem::take(self.cluster.inputs.get_mut(&node).unwrap());
         let mut outputs = Vec::new();
@@ -40,7 +40,8 @@ impl Fixture {
         self.turn(node)
     }
 
-    /// A read at a follower, and the number of the question that it made the follower ask.
+    /// Starts a bounded-staleness read on a follower. Returns the request id and the number of the ReadIndex probe that
+    /// the follower sent for it.
     fn ask(&mut self, follower: NodeId) -> (RequestId, u64) {
         let read = self.cluster.ask(follower, self.shard, get("a", BOUNDED));
         let outputs = self.turn(follower);
@@ -116,7 +117,7 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirm
     let leader = place.leader;
     let [follower, _] = place.followers;
 
-    // Each turn is 10 us after the one before.
+    // Turns are 10 microseconds apart.
     let too_new = get("a", Consistency::Bounded { age_micros_max: 9 });
     let first = place.cluster.ask(follower, shard, too_new.clone());
     let outputs = place.turn(follower);
@@ -145,7 +146,7 @@ fn a_leader_answers_bounded_reads_locally_until_its_confirmation_is_too_old() {
     let shard = place.shard;
     let leader = place.leader;
 
-    // The round takes 600 ms, which count towards the age.
+    // The ReadIndex round takes 600 ms, which counts towards the age of the confirmation.
     place.cluster.now = place.cluster.now.plus_micros(2_000_000);
     let first = place.cluster.ask(leader, shard, get("a", BOUNDED));
     let outputs = place.turn(leader);
@@ -216,7 +217,8 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
-/// A replica that lags knows from the map alone who has joined its group and leads it now.
+/// Checks that a lagging replica responds to a new leader that it only knows from the shard map, because its own Raft
+/// configuration is out of date.
 #[test]
 fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
     use crate::{

@@ -1,12 +1,13 @@
-//! The outputs of a node are the same, turn for turn, whether its replicas may be quiescent or not.
+//! Tests that a node produces the same outputs in every event loop turn, whether or not its replicas are allowed to
+//! become quiescent.
 
 use super::*;
 
-/// splitmix64.
+/// A splitmix64 pseudorandom number generator.
 struct Random(u64);
 
 impl Random {
-    /// A number below this one.
+    /// Returns a pseudorandom number in `0..end`.
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -16,15 +17,15 @@ impl Random {
     }
 }
 
-/// A run of a cluster in which nodes are silent now and then, are asked a few things, and have their turns and ticks at
-/// odd times.
+/// A randomized cluster run in which nodes are occasionally isolated, receive a few requests, and get their event loop
+/// turns and ticks at irregular times.
 struct Run {
     cluster: Cluster,
     random: Random,
-    /// Whether all replicas are woken before each turn.
+    /// Whether all replicas are woken before each event loop turn.
     wakes: bool,
     said: Vec<String>,
-    /// Quiescent replicas at the end of a turn, counted over all turns.
+    /// Number of quiescent replicas at the end of each event loop turn, summed over all turns.
     rested: usize,
     roles: usize,
 }
@@ -79,7 +80,7 @@ impl Run {
                 self.cluster.now = self.cluster.now.plus_micros(20_000);
                 let late = self.random.below(20);
                 for (id, inputs) in &mut self.cluster.inputs {
-                    // Some clocks are slow, and now and then a node has had no turn since its last tick.
+                    // Some clocks run slow, and a node sometimes gets a tick before it has processed the previous one.
                     if id.0 != late {
                         inputs.push(Input::Tick);
                     }
@@ -117,7 +118,7 @@ fn no_output_differs_for_quiescent_replicas() {
         for (id, node) in &resting.cluster.nodes {
             let (mut one, mut other) = (node.status(), awake.cluster.nodes[id].status());
             for shard in one.shards.iter_mut().chain(&mut other.shards) {
-                // A quiescent replica may tell the followers that were heard when it was last awake.
+                // A quiescent leader may report follower activity as of the last time that it was awake.
                 shard.followers.iter_mut().for_each(|follower| follower.active = true);
             }
             assert_eq!(one, other, "seed {seed}");

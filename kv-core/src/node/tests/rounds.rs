@@ -1,12 +1,13 @@
-//! The answers that prove that a leader still leads, and the questions that it asks for them.
+//! Tests the ReadIndex rounds with which a leader confirms its leadership: the requests that it sends and the responses
+//! that it accepts.
 
 use super::*;
 use crate::turn::message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound};
 
-/// A question that was sent to a node.
+/// A leadership confirmation request that was sent: its receiver, its round and the leaderships that it claims.
 type SentRound = (NodeId, LeadershipRound, Vec<ClaimedLeadership>);
 
-/// One turn of one node; its outputs reach no other.
+/// Runs one event loop turn on `node` and returns its outputs without delivering them.
 fn turn(cluster: &mut Cluster, node: NodeId) -> Vec<Output> {
     let mut inputs = std::mem::take(cluster.inputs.get_mut(&node).unwrap());
     let mut outputs = Vec::new();
@@ -44,7 +45,8 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
     outputs.iter().filter_map(refusal).collect()
 }
 
-/// A cluster of five whose leader of `a`'s shard has asked a round for a read of it.
+/// Starts a five-node cluster and a linearizable read of key `a`, and runs the leader until it has sent its leadership
+/// confirmation requests.
 fn begin() -> (Cluster, ShardId, NodeId, RequestId, Vec<SentRound>) {
     let mut cluster = Cluster::start(5, 4, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
@@ -83,7 +85,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
         assert_eq!(claimed.iter().map(|claimed| claimed.shard).collect::<Vec<_>>(), led);
     }
 
-    // One peer and the leader are a majority. The peer answers in the same turn, without waiting for its disk.
+    // One peer and the leader form a quorum. The peer responds in the same turn, without waiting for its disk.
     let (to, round, leaderships) = asked[0].clone();
     let outputs = deliver(&mut cluster, to, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { to: back, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
@@ -104,7 +106,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
     let outputs = deliver(&mut cluster, leader, peer, answer(round));
     assert!(answers(&outputs, first));
     assert!(!answers(&outputs, second));
-    // The same once more, as a network may bring it.
+    // Deliver the same response again, as if the network had duplicated it.
     let outputs = deliver(&mut cluster, leader, peer, answer(round));
     assert!(outputs.is_empty(), "{outputs:?}");
     let third = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
@@ -130,7 +132,7 @@ fn what_confirms_nothing_is_ignored_or_refused() {
         (peer, answer(earlier_start, shard), None),
         (peer, answer(never_asked, shard), Some(MessageRefusal::LeadershipCheckNotSent)),
         (peer, answer(round, ShardId(77)), Some(MessageRefusal::ShardNotHere)),
-        // A long list of lies is refused only once.
+        // A long list of invalid shards causes only one rejection.
         (
             peer,
             PeerMessage::LeadershipAnswer { round, shards: vec![ShardId(77); 100], promise_micros: 0 },
@@ -221,7 +223,7 @@ fn a_shard_is_named_once_however_often_it_asks_in_a_turn() {
     for _ in 0..Settings::default().heartbeat_ticks {
         cluster.push_input(leader, Input::Tick);
     }
-    // The round is asked again, and one begins for a read that came since.
+    // The earlier round is retried, and a new round starts for a read that arrived since.
     cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let outputs = turn(&mut cluster, leader);
     let lists = outputs.iter().filter_map(|output| match output {

@@ -1,4 +1,4 @@
-//! Sessions at the bound of a node, and across a split.
+//! Tests client sessions at a node's memory limit, and during a shard split.
 
 use super::*;
 use crate::{
@@ -17,7 +17,7 @@ fn sessions_of_ended_clients_are_evicted_for_new_ones() {
     let Ok(Answer::SessionOpened(session)) = cluster.answer(cluster.leader(shard), shard, open.clone()) else {
         panic!("no session")
     };
-    // Without trims each shard would keep 2 KiB, and 16 of them fill a node.
+    // Without trimming, each shard would keep 2 KiB of sessions, and 16 such shards reach the node's limit.
     for sequence in (1..=70).map(Sequence) {
         let asked: Vec<_> = (1..=20).map(ShardId).map(|at| cluster.ask(cluster.leader(at), at, open.clone())).collect();
         let stamp = SessionStamp { session, sequence, floor: sequence, user: UserId::NOBODY };
@@ -33,8 +33,8 @@ fn sessions_of_ended_clients_are_evicted_for_new_ones() {
     }
 }
 
-/// Opens 200 sessions in each of four shards, on three nodes with these memory budgets. Returns the memory that
-/// sessions then use on each node.
+/// Opens 200 sessions in each of four shards, on three nodes with the given memory budgets. Returns the resulting
+/// session memory usage of each node.
 fn sessions_memory_with(budgets: [usize; 3]) -> Vec<usize> {
     let mut cluster = Cluster::start(3, 4, &Settings::default());
     cluster.raise_level();

@@ -1,4 +1,4 @@
-//! The limits of snapshots: how long they hold writes, how many a node keeps, and when they give way.
+//! Tests the limits on snapshots: how long they hold back writes, how many a node keeps, and when they are evicted.
 
 use super::*;
 use crate::{
@@ -17,10 +17,12 @@ use crate::{
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 const TICKS_IN_A_SECOND: u64 = 20;
-/// A put of a hundredth of it counts as short, and so may use the last room.
+/// A small memtable budget. A put of 1% of this size still counts as a small write, so it may use the last of the
+/// budget.
 const BUDGET_BYTES: usize = 800_000;
 
-/// Three nodes, and a key with the value "old" whose leader is not the coordinator.
+/// A three-node cluster with a test key that has the value "old", and whose shard leader isn't the snapshot
+/// coordinator.
 struct Fixture {
     cluster: Cluster,
     coordinator: NodeId,
@@ -48,7 +50,7 @@ impl Fixture {
         fixture
     }
 
-    /// Sends a put, and lets all happen that needs no tick.
+    /// Sends a put for the test key, and runs the cluster until it is idle, without ticking.
     fn put(&mut self, value: &str) -> RequestId {
         let id = self.cluster.ask(self.leader, self.shard, put(write(&self.name, value), Durability::Sync));
         self.cluster.settle();
@@ -59,11 +61,12 @@ impl Fixture {
         Self::with(&Settings { tables_bytes_max: BUDGET_BYTES, ..Settings::default() })
     }
 
-    /// Puts so many hundredths of the small budget into the key's shard. Returns how many of these puts succeed.
+    /// Writes `percent` percent of `BUDGET_BYTES` to the test key's shard, with one put per percent. Returns the number
+    /// of puts that succeeded.
     fn fill(&mut self, prefix: &str, percent: usize) -> usize {
         let succeeds = |number: &usize| {
             let write = write(&format!("{prefix}{{{}}}{number}", self.name), &"v".repeat(BUDGET_BYTES / 100));
-            // A write with so little time is never paced, so the memtables fill without a tick.
+            // A write with such a short deadline is never paced, so the memtables fill up without a tick.
             let id = self.cluster.ask_within(100_000, self.leader, self.shard, put(write, Durability::Sync));
             self.cluster.settle();
             self.has_succeeded(id)
@@ -97,7 +100,7 @@ impl Fixture {
         Ok(table)
     }
 
-    /// Begins a cut whose release never arrives.
+    /// Starts a snapshot cut and holds back its `Release` messages, so that writes stay held.
     fn hold(&mut self) {
         let is_release = |step: &CutStep| matches!(step, CutStep::Release(_));
         self.cluster.delay(move |_, message| matches!(message, PeerMessage::Cut(cut) if is_release(&cut.step)));
@@ -106,7 +109,7 @@ impl Fixture {
         self.cluster.settle();
     }
 
-    /// Delivers a step of a snapshot's cut, as if the network had delayed or duplicated it.
+    /// Delivers a step of a snapshot's cut protocol, as if the network had delayed or duplicated it.
     fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
         let message =
             PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step, keys: RangeSet::default() }));
@@ -312,7 +315,7 @@ fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
     assert_eq!(fixture.read(&before).unwrap(), "old");
     assert_eq!(fixture.read(&during).unwrap(), "old");
 
-    // If no checkpoint ends at all, only small pins keep their memory.
+    // If checkpoints make no progress at all, only small pins keep their memory.
     fixture.cluster.run_ticks(4 * TICKS_IN_A_SECOND);
     assert_eq!(fixture.read(&before), Err(Loss::Memory));
     assert_eq!(fixture.read(&during).unwrap(), "old");
@@ -336,7 +339,7 @@ fn a_small_range_opens_at_once_and_a_large_one_after_the_checkpoint_that_its_ref
     fixture.open_prefix("more/").unwrap();
     assert_eq!(fixture.read(&export).unwrap(), "old");
 
-    // The next checkpoint is a second away. A small range is not refused along with a large one meanwhile.
+    // The next checkpoint is a second away. Until then, a small range must not be rejected along with a large one.
     fixture.fill("more/", 25);
     let [large, small] = ["more/", "k"].map(|prefix| {
         let open = SnapshotRequest::Open(KeyRange::prefix(prefix.as_bytes()), ADA);

@@ -1,9 +1,10 @@
-//! A coordinator finds the leader of a shard of which it has no replica.
+//! Tests that a transaction coordinator finds the leader of a shard of which it has no replica.
 
 use super::*;
 use crate::model::command::{Mutation, Transacted, Transaction};
 
-/// Whether a transaction over the shards of these keys commits at the leader of the first.
+/// Runs a transaction that writes `keys`, coordinated by the leader of the `primary` shard. Returns whether it
+/// committed.
 fn commits(cluster: &mut Cluster, primary: ShardId, coordinator: NodeId, keys: &[Key]) -> bool {
     let set = |key: &Key| Mutation {
         key: key.clone(),

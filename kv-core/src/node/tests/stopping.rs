@@ -1,5 +1,4 @@
-//! Nodes that are about to stop: the nodes to which they hand their leaderships, and the moment at which they give that
-//! up.
+//! Tests nodes that are shutting down: which nodes they transfer leadership to, and when they stop trying.
 
 use super::*;
 
@@ -25,7 +24,7 @@ fn where_all_stop_nobody_campaigns_and_each_gives_up_once_it_has_asked_all_other
     assert!(cluster.nodes.values().any(|node| !node.is_idle()), "it is tried");
     cluster.run_ticks(2 * (settings.election_ticks + 2));
     assert!(cluster.nodes.values().all(Node::is_idle));
-    // Nor later on.
+    // No election starts later either.
     cluster.run_ticks(10 * settings.election_ticks);
     let after: Vec<_> = (0..=4).map(|shard| terms(&cluster, ShardId(shard))).collect();
     assert_eq!(before, after);
@@ -40,7 +39,7 @@ fn a_leader_that_stops_finds_the_one_that_stays() {
         let leader = cluster.leader(shard);
         let others: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
         stop(&mut cluster, &[others[1 - stays]]);
-        // It is asked to hand over while writes are under way.
+        // The leader is asked to shut down while writes are in flight.
         let writes: Vec<_> = (0..20)
             .map(|number| cluster.ask(leader, shard, put(write(&format!("k{number}"), "v"), Durability::Async)))
             .collect();
@@ -101,13 +100,14 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
     stand_aside(&mut cluster, &nodes, true);
     cluster.run_ticks(50);
     assert!(cluster.answer(leader, shard, put(write("k", "v"), Durability::Sync)).is_ok());
-    // With the seeds of this cluster nodes 2 and 3 draw the same timeouts, and would split every vote between them below.
+    // With this cluster's seeds, nodes 2 and 3 get the same election timeouts, and would split every vote below if both
+    // campaigned.
     let back = NodeId(2);
     assert_ne!(leader, back);
     stand_aside(&mut cluster, &[back], false);
     cluster.run_ticks(250);
     assert_eq!(cluster.leader(shard), back);
-    // Without that one the others still elect a leader.
+    // If that node fails, the others still elect a leader.
     cluster.hooks.silent = Some(back);
     cluster.run_ticks(150);
     let leads = |node: &NodeId| cluster.nodes[node].shard_status(shard).unwrap().role == Role::Leader;

@@ -1,4 +1,5 @@
-//! Followers that campaign because of their election timeouts: their nodes still trust the leader, or are slow.
+//! Tests followers that campaign because their election timeout expired, while their nodes still consider the leader
+//! alive or are slow.
 
 use super::*;
 use crate::points::{self, Point};
@@ -9,7 +10,7 @@ fn status(cluster: &Cluster, node: NodeId) -> ShardStatus {
     cluster.nodes[&node].shard_status(SHARD).unwrap()
 }
 
-/// Gives only this follower a tick. Its node keeps hearing from its peers, though not of any shard.
+/// Ticks only the given follower. Its node keeps receiving messages from its peers, but no Raft messages.
 fn tick(cluster: &mut Cluster, follower: NodeId) {
     let have = cluster.nodes[&follower].map().version;
     let peers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != follower).collect();
@@ -21,7 +22,7 @@ fn tick(cluster: &mut Cluster, follower: NodeId) {
     cluster.settle();
 }
 
-/// Gives a follower ticks until it asks for pre-votes, and returns their number.
+/// Ticks a follower until it requests pre-votes, and returns the number of ticks that took.
 fn time_out(cluster: &mut Cluster, follower: NodeId) -> u64 {
     for ticks in 1..=4 * Settings::default().election_ticks {
         tick(cluster, follower);
@@ -39,7 +40,7 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
     let term = status(&cluster, leader).term;
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
 
-    // Neither hears the other before it has sent its own request.
+    // Neither follower receives the other's request before sending its own.
     let _before = points::take();
     cluster.hooks.silent = Some(leader);
     cluster.delay(|_, _| true);
@@ -48,7 +49,7 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
     }
     assert_eq!(points::take().of(Point::LeaderLost), 0, "a follower hurries");
 
-    // No tick follows, so a split vote would stay without a winner.
+    // No more ticks follow, so a split vote would leave the shard without a leader.
     cluster.end_delay();
     cluster.settle();
     let roles: Vec<Role> = followers.iter().map(|node| status(&cluster, *node).role).collect();
@@ -58,8 +59,8 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
     }
 }
 
-/// A cluster whose leader is silent, and whose other messages are delayed. Returns it with the leader, the follower at
-/// `position`, whose node is slow, and the other follower.
+/// Starts a cluster in which the leader is isolated and all other messages are delayed. Returns the cluster with the
+/// leader, the follower at index `position`, whose node is marked as slow, and the other follower.
 fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let leader = cluster.leader(SHARD);
@@ -73,11 +74,11 @@ fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
 }
 
 fn elect_after_the_timeout_of_a_slow_follower(position: usize) {
-    // Equal clusters draw equal timeouts, so a first one shows when the slow follower will time out.
+    // Identical clusters generate identical timeouts, so a trial run shows when the slow follower will time out.
     let (mut rehearsal, [_, slow, _]) = start_with_a_slow_follower(position);
     let timeout_ticks = time_out(&mut rehearsal, slow);
 
-    // The slow follower loses its leader just before that. It stands back, until the timeout makes it campaign.
+    // The slow follower loses its leader just before that. It defers to the others until its timeout makes it campaign.
     let (mut cluster, [leader, slow, rival]) = start_with_a_slow_follower(position);
     let loss = Input::Contact { peer: leader, level: None };
     for _ in 1..timeout_ticks {
@@ -89,7 +90,7 @@ fn elect_after_the_timeout_of_a_slow_follower(position: usize) {
     tick(&mut cluster, slow);
     assert_eq!(status(&cluster, slow).role, Role::PreCandidate);
 
-    // The two requests cross. No tick follows, so there is no leader if each replica yields to the other.
+    // The two requests cross. No more ticks follow, so no leader is elected if each replica yields to the other.
     cluster.push_input(rival, loss);
     cluster.settle();
     assert_eq!(status(&cluster, rival).role, Role::PreCandidate);
@@ -102,7 +103,8 @@ fn elect_after_the_timeout_of_a_slow_follower(position: usize) {
 
 #[test]
 fn a_slow_follower_that_has_timed_out_is_ranked_like_any_other() {
-    // The two could yield to each other only if the slow one has the higher hash, which it has in one of these runs.
+    // The two could only yield to each other if the slow replica has the higher hash, which is the case in one of these
+    // two runs.
     elect_after_the_timeout_of_a_slow_follower(0);
     elect_after_the_timeout_of_a_slow_follower(1);
 }

@@ -1,4 +1,4 @@
-//! The leader's part in topics: waits for messages, lookups that miss, and expiry.
+//! Tests the shard leader's role in topics: long polls for messages, lookups that miss the cache, and expiry.
 
 use super::*;
 use crate::model::{
@@ -68,7 +68,7 @@ impl Fixture {
         self.ask(Operation::AwaitMessages(Box::new(wait)))
     }
 
-    /// A subscriber's wait that takes messages.
+    /// Starts a subscriber's long poll at `offset`, whose response can include the messages themselves.
     fn follow(&mut self, topic_id: u64, offset: u64) -> RequestId {
         let partition = self.partition.clone();
         let awaited = Awaited::Offset(offset);
@@ -76,7 +76,8 @@ impl Fixture {
         self.ask(Operation::AwaitMessages(Box::new(wait)))
     }
 
-    /// The number of messages that such a wait gets at once; `None` if it is told to look.
+    /// Starts a subscriber's long poll and returns the number of messages in its immediate response, or `None` if the
+    /// subscriber must read them itself.
     fn brought(&mut self, topic_id: u64, offset: u64) -> Option<usize> {
         let wait = self.follow(topic_id, offset);
         match &self.cluster.hooks.replies[&wait] {
@@ -196,7 +197,8 @@ fn due_messages_take_only_the_free_space_that_the_disk_has_reported() {
         Fixture::new(1, Limits::default(), Settings { disk_reserve_bytes: 12_000_000, ..Settings::default() });
     (0..10).for_each(|_| fixture.run(delayed(1, 100_000)));
 
-    // Three quarters of the reserve and two copies of the memtable leave room for two copies of a few messages.
+    // After three quarters of the reserve and twice the memtable size, the remaining space fits two copies of only a
+    // few messages.
     fixture.cluster.push_input(fixture.node, Input::DiskFree { bytes: 12_000_000 });
     fixture.cluster.run_ticks(40);
     let appended = fixture.head().next;

@@ -1,4 +1,4 @@
-//! A node whose file of users was damaged.
+//! Tests a node whose stored user table was corrupted.
 
 use super::*;
 use crate::{

@@ -1,12 +1,12 @@
-//! Keeps a leader's appends to a follower on one connection, so that they arrive in order.
+//! Keeps a leader's appends to each follower on one connection, so that they arrive in order.
 //!
-//! Long appends take the bulk connection. A short one on the main connection would overtake them, the follower would
-//! reject it, and raft would send all unacknowledged entries again.
+//! Large appends use the bulk connection. A small append on the main connection would overtake them, the follower would
+//! reject it, and Raft would resend all unacknowledged entries.
 //!
-//! Invariant: no append takes the main connection while entries of its term on the bulk one are unacknowledged. Other
-//! messages, followers and shards are not affected.
+//! Invariant: no append uses the main connection while entries of the same term are unacknowledged on the bulk
+//! connection. Other messages, followers and shards aren't affected.
 //!
-//! *Caveat*: the first long append can still overtake a short one. Holding it back would cost it a round trip and a sync.
+//! *Caveat*: the first large append can still overtake a small one. Delaying it would cost a round trip and an fsync.
 
 use super::Consensus;
 use crate::{
@@ -14,26 +14,28 @@ use crate::{
     turn::message::{MAIN_LANE_BYTES_MAX, RaftMessage, RaftMessageKind},
 };
 
-/// So many entries after a long append take the bulk connection too. A shard with appends of both kinds would
-/// otherwise change connections all the time, and each change to the bulk one risks the order.
+/// Number of entries after a large append that also use the bulk connection. Otherwise a shard with both large and
+/// small appends would switch connections constantly, and each switch to the bulk connection risks reordering.
 const TRAILING_ENTRIES: u64 = 16;
-/// That holds only for so long, so that a quiet shard does not wait behind other shards' long appends.
+/// How long after a large append the trailing entries keep using the bulk connection, in microseconds. The limit keeps
+/// a mostly idle shard from queueing behind other shards' large appends.
 const TRAIL_MICROS: u64 = 1_000_000;
 
-/// A follower whose appends take the bulk connection.
+/// Tracks a follower whose appends are currently sent over the bulk connection.
 #[derive(Debug)]
 pub(super) struct BulkFollower {
     replica: ReplicaId,
     term: Term,
-    /// The highest index that took the bulk connection.
+    /// The highest log index sent over the bulk connection.
     sent: LogIndex,
-    /// The last of the [`TRAILING_ENTRIES`].
+    /// The log index of the last of the [`TRAILING_ENTRIES`] that follow the large append.
     trail: LogIndex,
     trail_ends: Time,
 }
 
 impl Consensus {
-    /// Notes a message that is about to leave, and marks an append that must stay behind a long one.
+    /// Tracks an outgoing Raft message, and flags it for the bulk connection if it is an append that must not overtake
+    /// a large one.
     pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage, steady: Time) {
         if message.kind != RaftMessageKind::Append {
             return;

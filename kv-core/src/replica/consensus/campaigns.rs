@@ -1,27 +1,31 @@
-//! Campaigns that don't wait for an election timeout.
+//! Starts elections without waiting for the election timeout.
 //!
-//! The preferred leader of a shard without a leader campaigns at once, so that a new or restarted cluster serves soon.
+//! When a shard has no leader, its preferred leader campaigns immediately, so that a new or restarted cluster starts
+//! serving quickly.
 //!
 //! # When the leader is lost
 //!
-//! A follower whose node has [lost](crate::turn::PeerHealth) the leader forgets it, which lifts raft's refusal of
-//! votes. If the follower can lead, it *hurries*: it asks for pre-votes at once, and again at each tick.
+//! When a follower's node has [lost](crate::turn::PeerHealth) the leader's node, the follower clears its leader, which
+//! stops Raft from ignoring vote requests. If the follower is able to lead, it starts a *fast election*: it requests
+//! pre-votes immediately, and again on every tick.
 //!
-//! Linux frees a killed process's memory before it closes its sockets, so followers miss a large process later.
+//! Linux frees a killed process's memory before closing its sockets, so followers take longer to detect the loss of a
+//! large process.
 //!
-//! All followers hurry within a millisecond or two, and would split the vote. So those that hurry rank each other by
-//! their logs, and then by a hash. A replica yields to a higher one. It ignores a lower one, and repeats its own
-//! request, because the lower one may have ignored the first while it still trusted the leader. Three replicas thus
-//! produce one candidate. Five can still split the vote, and then wait for their timeouts.
+//! All followers start their fast elections within a millisecond or two, and would split the vote. They therefore rank
+//! each other by their logs, with a hash as the tiebreaker. A replica yields to a higher-ranked one. It ignores a
+//! lower-ranked one and resends its own request, because that replica may have ignored the first request while it still
+//! considered the leader alive. Three replicas thus produce a single candidate. Five can still split the vote, and then
+//! fall back to their election timeouts.
 //!
-//! A replica on a slow node has the lowest hash, and campaigns only in answer to a shorter log. The others could not
-//! win without its vote then, and it passes the leadership on.
+//! A replica on a slow node uses the lowest hash, and only campaigns in response to a candidate with a shorter log. In
+//! that case the others couldn't win without its vote, and it transfers leadership after winning.
 //!
-//! A single named successor would fail often. Its request may come before a voter has lost the leader, or its log may
-//! be too short.
+//! Designating a single successor would often fail: its request could arrive before a voter has detected the loss of
+//! the leader, or its log could be too short.
 //!
-//! Invariant: one follower's wrong evidence changes no term, since the others ignore its pre-votes. And a promise
-//! binds a replica that hurries like any other.
+//! Invariant: one follower wrongly suspecting the leader never changes the term, because the others ignore its
+//! pre-votes. A read lease promise not to vote also applies during a fast election.
 
 use raft::StateRole;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -35,44 +39,45 @@ use crate::{
     turn::{Context, message::RaftMessage},
 };
 
-/// For so many ticks the preferred leader of a new shard, or of one that it has just loaded, campaigns every other
-/// tick, unless there is a leader: a member that is not founded yet, or starts as well, does not hear the first
+/// Number of ticks for which the preferred leader of a new or newly loaded shard campaigns on every second tick, unless
+/// a leader is known. The retries are needed because a node that is still bootstrapping or starting misses the first
 /// campaign.
 const EAGER_TICKS: u64 = 20;
 
-/// A replica that has voted for another gives it this many ticks to be heard as leader.
+/// Number of ticks that a replica waits after voting for another candidate before it may campaign early, which gives
+/// that candidate time to announce itself as leader.
 const VOTE_TICKS: usize = 2;
 
-/// The reasons that a replica has to campaign early.
+/// Tracks a replica's reasons to campaign before its election timeout expires.
 #[derive(Debug, Default)]
 pub(super) struct Campaigns {
-    /// For how many ticks more the preferred leader campaigns again and again.
+    /// Number of remaining ticks during which the preferred leader keeps retrying its campaign.
     eager_ticks: u64,
     fast_election: Option<FastElection>,
 }
 
-/// The campaign of a follower that has lost its leader.
+/// The state of a fast election, which a follower starts as soon as it loses its leader.
 #[derive(Clone, Copy, Debug)]
 struct FastElection {
-    /// The term of the lost leader. The hurry ends with it.
+    /// The lost leader's term. The fast election ends when the term changes.
     term: Term,
     ticks_left: u64,
-    /// A replica of a higher rank campaigns, so this one doesn't.
+    /// Whether this replica has withdrawn in favour of a higher-ranked candidate.
     has_yielded: bool,
-    /// This node is slow, so the replica leaves the election to the others if they can win it.
+    /// Whether this node is slow, in which case the replica leaves the election to the others if they can win it.
     is_slow: bool,
 }
 
 impl Campaigns {
-    /// Whether a tick would begin no campaign.
+    /// Returns whether no early campaign is pending, so that a tick wouldn't start one.
     pub(super) fn is_quiescent(&self) -> bool {
         self.eager_ticks == 0 && self.fast_election.is_none()
     }
 }
 
 impl Consensus {
-    /// The preferred leader of a shard campaigns at once when the cluster is founded, and again until the others have
-    /// been founded too.
+    /// Makes a shard's preferred leader campaign immediately, as it does at cluster bootstrap. It keeps retrying for a
+    /// while, since the other nodes may not have bootstrapped yet.
     pub(crate) fn campaign_first(&mut self, steady: Time) {
         self.campaigns.eager_ticks = EAGER_TICKS;
         if self.may_campaign_early(steady) {
@@ -80,9 +85,9 @@ impl Consensus {
         }
     }
 
-    /// The preferred leader of a shard campaigns likewise when its state is proven, if it knows of no leader: after a
-    /// start of all nodes the shard need not wait for an election timeout. Where a majority hears a leader, the
-    /// pre-votes change nothing.
+    /// Campaigns immediately after the replica's state is verified, if it is the preferred leader and knows of no
+    /// leader. After a restart of all nodes, this saves waiting for an election timeout. If a quorum is in contact with
+    /// a leader, the pre-votes have no effect.
     pub(crate) fn campaign_when_verified(&mut self, cx: &Context<'_>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
         if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead() {
@@ -92,14 +97,15 @@ impl Consensus {
     }
 
     pub(super) fn retry_eager_campaign(&mut self, cx: &Context<'_>) {
-        // A replica starts bound by a promise, which may outlast all eager ticks. So they count only once the promise
-        // has ended.
+        // A replica starts out bound by a lease promise, which may last longer than all eager ticks. Only count them
+        // once the promise has expired.
         if self.campaigns.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
             return;
         }
 
-        // The attempts end once there is a leader, or if this node would have to hand the leadership over at once. An
-        // unproven state does not end them: the replica of a new shard may lead before its state is proven.
+        // Stop retrying once there is a leader, or if this node would immediately have to transfer leadership away. An
+        // unverified state is no reason to stop, because the replica of a new shard may lead before its state is
+        // verified.
         let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead();
         let ticks = if goes_on { self.campaigns.eager_ticks - 1 } else { 0 };
         self.campaigns.eager_ticks = ticks;
@@ -109,15 +115,16 @@ impl Consensus {
         }
     }
 
-    /// A campaign that doesn't wait for an election timeout must not spoil a candidacy: the replica's own, which raft
-    /// would give up for a new one with all votes that are under way, or one that it has just voted for.
+    /// Returns whether the replica may campaign before its election timeout expires. An early campaign must not disrupt
+    /// an existing candidacy: neither the replica's own, which Raft would restart and so lose the votes in flight, nor
+    /// one that it just voted for.
     fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
-        // The vote of a replica that hurries is that of an election which has ended. The lost leader has won it.
+        // During a fast election, the recorded vote belongs to an earlier election, which the lost leader won.
         let has_voted = ![0, raft.id].contains(&raft.vote) && self.active_fast_election().is_none();
         let is_vote_fresh = has_voted && raft.election_elapsed < VOTE_TICKS;
         point!(EarlyCampaignSpared if raft.state == StateRole::Candidate || is_vote_fresh);
-        // raft does not check whether a replica that is told to campaign has a vote.
+        // raft-rs doesn't check that a replica is a voter when `campaign` is called.
         let has_vote = raft.promotable();
         has_vote
             && !self.stall.abstains(steady)
@@ -129,19 +136,20 @@ impl Consensus {
     }
 }
 
-/// The election after the loss of the leader.
+/// Fast elections after the loss of the leader.
 impl Consensus {
-    /// Forgets the leader, and hurries if this replica can lead.
+    /// Clears the current leader after its node was lost, and starts a fast election if this replica is able to lead.
     pub(crate) fn lose_leader(&mut self, has_state: bool, cx: &Context<'_>) {
-        // A leader names its own node, which counts as lost if a faulty peer has once sent a message under its name.
+        // A leader can get here if its own node counts as lost, which happens if a faulty peer ever sent a message
+        // under that node's id.
         if self.role() != StateRole::Follower {
             return;
         }
 
-        // raft ignores requests for votes while it knows a leader that it heard within the last election timeout.
+        // Raft ignores vote requests while it has a leader that was in contact within the last election timeout.
         self.raft.raft.leader_id = 0;
 
-        // A lone voter would lead at once, and raft requires that a new leader's log is synced.
+        // A sole voter would become leader immediately, and raft-rs requires a new leader's log to be synced.
         let can_win = self.raft.raft.promotable() && self.other_voters() > 0;
         if can_win && has_state && !self.is_installing() && !cx.pressure.is_degraded() {
             point!(LeaderLost);
@@ -153,14 +161,14 @@ impl Consensus {
         }
     }
 
-    /// The hurry, unless it has ended because there is a leader or a new term.
+    /// Returns the fast election in progress, or `None` if there is none or it ended because of a new leader or term.
     fn active_fast_election(&self) -> Option<FastElection> {
         self.campaigns
             .fast_election
             .filter(|fast_election| fast_election.term == self.term() && self.raft.raft.leader_id == 0)
     }
 
-    /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
+    /// Requests pre-votes again on each tick of a fast election, until Raft's own timeouts take over.
     pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
         let fast_election = self.active_fast_election().filter(|fast_election| fast_election.ticks_left > 0);
         self.campaigns.fast_election = fast_election
@@ -182,31 +190,35 @@ impl Consensus {
         }
     }
 
-    /// Whether raft may see a request for a pre-vote. A replica that hurries keeps those of lower ranks from it.
+    /// Returns whether a pre-vote request should be passed on to Raft. During a fast election, requests from
+    /// lower-ranked replicas are dropped, and this replica withdraws in favour of higher-ranked ones.
     pub(super) fn yields_to(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
-        // raft refuses a request for an old term, and tells its sender the present one.
+        // Raft rejects a request for an old term, and informs the sender of the current term.
         if request.term <= self.term() {
             return true;
         }
 
-        // The longer log ranks higher, because a voter refuses a candidate whose log is behind its own.
+        // The more up-to-date log ranks higher, because a voter rejects a candidate whose log is behind its own.
         let sender_rank = self.rank(request.log_term, request.index, request.from);
         let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
         let Some(fast_election) = self.active_fast_election() else {
-            // Two followers of a frozen leader can time out together, just before their nodes lose it. Outside a
-            // hurry no request is ignored, since a replica that can't win might block the others for ever.
+            // Two followers of a frozen leader can time out simultaneously, just before their nodes detect the loss.
+            // Outside a fast election no request is dropped, because a replica that can't win might then block the
+            // others forever.
             if sender_rank > (last_term, last_index, hash) {
                 self.end_pre_candidacy();
             }
             return true;
         };
 
-        // A slow replica whose timeout has made it ask for pre-votes is ranked by its hash, like any other.
+        // A slow replica that requested pre-votes because of its election timeout is ranked by its hash, like any
+        // other.
         let defers = fast_election.is_slow && self.role() != StateRole::PreCandidate;
         let own_rank = (last_term, last_index, if defers { 0 } else { hash });
         if sender_rank < own_rank {
             point!(LowerRankIgnored);
-            // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
+            // Once a slow replica campaigns, the others rank it by its hash. It must do the same, or two replicas could
+            // yield to each other.
             self.campaigns.fast_election = Some(FastElection { is_slow: false, ..fast_election });
             self.campaign_fast(cx.steady);
             return false;
@@ -218,8 +230,8 @@ impl Consensus {
         true
     }
 
-    /// Pre-votes that are still under way would make this replica a second candidate. Its timeout goes on, in case
-    /// the other replica fails.
+    /// Steps back from pre-candidate to follower, so that pre-votes still in flight don't make this replica a second
+    /// candidate. The election timer keeps running in case the other candidate fails.
     fn end_pre_candidacy(&mut self) {
         let raft = &mut self.raft.raft;
         if raft.state == StateRole::PreCandidate {
@@ -229,8 +241,8 @@ impl Consensus {
         }
     }
 
-    /// Orders replicas as all of them would, so their maps must not count. The hash spreads the leaderships of a lost
-    /// node over the others.
+    /// Returns a replica's rank in a fast election. Every replica must compute the same rank, so it can't depend on the
+    /// local shard map. The hash spreads a lost node's leaderships across the remaining nodes.
     fn rank(&self, last_term: Term, last_index: LogIndex, replica: ReplicaId) -> (Term, LogIndex, u64) {
         (last_term, last_index, xxh3_64_with_seed(&self.shard.0.to_le_bytes(), replica.0))
     }

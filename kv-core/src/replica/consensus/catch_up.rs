@@ -1,31 +1,31 @@
-//! Whether a replica has caught up: it has applied what was committed when it came back, and has not fallen behind
-//! since.
+//! Tracks whether a replica has caught up, meaning that it has applied everything that was committed when it rejoined
+//! and hasn't fallen behind since.
 //!
-//! A follower that lags does not see it by itself: a leader's heartbeats never tell it more than it has. So a replica
-//! that has started again probes its leader once for an index that is proven to be current, as it does for reads of
-//! bounded age (`requests::reads`), and has caught up when that index is applied. A replica that never had an entry
-//! need not probe: it is sent entries, and the leader's commit index with them. A leader has caught up once an entry of
-//! its own term is committed. From then on the commit index that comes with entries tells whether the replica falls
-//! behind, after a pause or an absence.
+//! A lagging follower can't detect the lag from heartbeats, because they never carry a commit index beyond its own log.
+//! A restarted replica therefore sends its leader one ReadIndex request (a probe), as it does for bounded-staleness
+//! reads (`requests::reads`), and has caught up once the returned index is applied. A replica that never had any
+//! entries doesn't need a probe, because it receives the leader's commit index along with the entries. A leader has
+//! caught up once an entry of its own term is committed. From then on, the commit index in appends shows whether the
+//! replica falls behind, for example after a pause or a partition.
 //!
-//! In the core only the pin of an installed snapshot depends on this.
-//! It is for operators: before the next node of a cluster is stopped, all must
-//! have caught up.
+//! Within the core, only the pin of an installed snapshot depends on this. It mainly serves operators, who must wait
+//! for all nodes to catch up before stopping the next one.
 
 use crate::model::types::LogIndex;
 
-/// How far a replica knows itself to be behind.
+/// Tracks whether a replica has caught up with its leader's commit index.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// It began without a single entry.
+    /// Whether the replica started with an empty log.
     is_new: bool,
-    /// It has applied all that was committed when it came back.
+    /// Whether the replica has applied everything that was committed when it rejoined.
     has_initially_caught_up: bool,
-    /// The highest commit index that came with entries.
+    /// The highest commit index received in an append from a leader.
     leader_commit: LogIndex,
-    /// The commit index that the replica must apply to have caught up. A leader sent it before the last tick.
+    /// The commit index that the replica must apply to count as caught up. It was received from a leader before the
+    /// last tick.
     target_commit: LogIndex,
-    /// Ticks since then.
+    /// Number of ticks for which the replica has failed to reach `target_commit`.
     behind_ticks: u64,
 }
 
@@ -34,25 +34,27 @@ impl CatchUp {
         Self { is_new, ..Self::default() }
     }
 
-    /// Whether the replica has applied all that was committed when it came back, and an election timeout ago.
+    /// Returns whether the replica has applied everything that was committed when it rejoined, and everything that was
+    /// committed an election timeout ago.
     pub(super) fn has_caught_up(&self, election_ticks: u64) -> bool {
         self.has_initially_caught_up && self.behind_ticks < election_ticks
     }
 
-    /// Notes the commit index that came with a leader's entries.
+    /// Records the commit index from a leader's append.
     pub(super) fn record_commit(&mut self, commit: LogIndex) {
         self.leader_commit = self.leader_commit.max(commit);
     }
 
-    /// Each tick. `is_current` says that a probe, or the replica's own leadership, has proven the state to be current.
+    /// Updates the catch-up state on each tick. `is_current` is whether the state was confirmed to be up to date,
+    /// either by a ReadIndex request or by the replica's own leadership.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
-        // A new replica sends no probe. It has caught up once it has applied the commit index that came with its
-        // entries.
+        // A new replica sends no ReadIndex request. It has caught up once it has applied the commit index that it
+        // received with its entries.
         let has_begun = self.is_new && self.leader_commit > LogIndex(0) && applied >= Some(self.leader_commit);
         self.has_initially_caught_up |= is_current || has_begun;
 
-        // The goal stays fixed until it is reached. Under steady writes the newest commit index is always a little
-        // ahead, and a healthy follower would never reach it.
+        // The target stays fixed until it is reached. Under constant writes the latest commit index is always slightly
+        // ahead, and even a healthy follower would never reach it.
         if applied >= Some(self.target_commit) {
             self.target_commit = self.leader_commit;
             self.behind_ticks = 0;
@@ -61,12 +63,13 @@ impl CatchUp {
         }
     }
 
-    /// Whether the replica must probe its leader, once it has a proven state.
+    /// Returns whether the replica must send its leader a ReadIndex request to find out if it has caught up. The
+    /// request is sent once its state is verified.
     pub(super) fn needs_current_index(&self) -> bool {
         !self.has_initially_caught_up && !self.is_new
     }
 
-    /// Whether a tick has nothing to find out at this commit index.
+    /// Returns whether the replica is fully caught up at commit index `commit`, so that a tick has nothing to update.
     pub(super) fn is_quiescent(&self, commit: LogIndex) -> bool {
         self.has_initially_caught_up && self.behind_ticks == 0 && self.leader_commit <= commit
     }

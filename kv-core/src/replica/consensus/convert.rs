@@ -1,5 +1,5 @@
-//! Conversions between our own types and raft's. Outside of `consensus` only a replica's status names a type of raft's:
-//! its role.
+//! Conversions between kv's types and those of raft-rs. The only raft-rs type used outside `consensus` is the role in a
+//! replica's status.
 
 use raft::eraftpb;
 
@@ -12,7 +12,7 @@ use crate::{
     turn::message::{RaftMessage, RaftMessageKind, SnapshotMark},
 };
 
-/// An entry in raft's type. The data is shared, not copied.
+/// Converts a log entry to its raft-rs type. The data is shared, not copied.
 pub(super) fn entry_to_raft(entry: &LogEntry) -> eraftpb::Entry {
     eraftpb::Entry {
         entry_type: match entry.kind {
@@ -28,7 +28,7 @@ pub(super) fn entry_to_raft(entry: &LogEntry) -> eraftpb::Entry {
     }
 }
 
-/// An entry in our type. The data is shared, not copied.
+/// Converts a raft-rs entry to a `LogEntry`. The data is shared, not copied.
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> LogEntry {
     LogEntry {
         index: LogIndex(entry.index),
@@ -43,7 +43,7 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> LogEntry {
     }
 }
 
-/// A hard state in raft's type.
+/// Converts a hard state to its raft-rs type.
 pub(super) fn hard_state_to_raft(hard_state: HardState) -> eraftpb::HardState {
     eraftpb::HardState {
         term: hard_state.term.0,
@@ -53,12 +53,12 @@ pub(super) fn hard_state_to_raft(hard_state: HardState) -> eraftpb::HardState {
     }
 }
 
-/// A hard state in our type.
+/// Converts a raft-rs hard state to kv's `HardState`.
 pub(super) fn hard_state_from_raft(hard_state: &eraftpb::HardState) -> HardState {
     HardState { term: Term(hard_state.term), vote: ReplicaId(hard_state.vote), commit: LogIndex(hard_state.commit) }
 }
 
-/// A configuration in raft's type, which knows no nodes.
+/// Converts a group configuration to its raft-rs type, which omits the mapping from replicas to nodes.
 pub(super) fn configuration_to_raft(configuration: &Configuration) -> eraftpb::ConfState {
     let ids = |replicas: &[ReplicaId]| replicas.iter().map(|replica| replica.0).collect();
     eraftpb::ConfState {
@@ -71,7 +71,8 @@ pub(super) fn configuration_to_raft(configuration: &Configuration) -> eraftpb::C
     }
 }
 
-/// A boundary as the snapshot that raft sends for it: metadata alone, the files travel by themselves.
+/// Builds a raft-rs snapshot for a log boundary. It only contains metadata, because the checkpoint files are streamed
+/// separately.
 pub(super) fn snapshot_to_raft(boundary: &Boundary) -> eraftpb::Snapshot {
     let mut snapshot = eraftpb::Snapshot::default();
     let metadata = snapshot.mut_metadata();
@@ -81,7 +82,7 @@ pub(super) fn snapshot_to_raft(boundary: &Boundary) -> eraftpb::Snapshot {
     snapshot
 }
 
-/// A message in raft's type.
+/// Converts a Raft message to its raft-rs type.
 pub(super) fn message_to_raft(message: &RaftMessage) -> eraftpb::Message {
     let mut out = eraftpb::Message {
         msg_type: kind_to_raft(message.kind),
@@ -110,8 +111,9 @@ pub(super) fn message_to_raft(message: &RaftMessage) -> eraftpb::Message {
     out
 }
 
-/// A message in our type; `None` for the kinds that never leave a process. `checkpoint` is
-/// where a snapshot sent was taken, with the table of nodes that raft does not know.
+/// Converts a raft-rs message to a `RaftMessage`, or returns `None` for message types that are never sent over the
+/// network. For a snapshot message, `checkpoint` supplies the configuration, including the replica-to-node mapping that
+/// raft-rs doesn't store.
 pub(super) fn message_from_raft(message: eraftpb::Message, checkpoint: Option<&Boundary>) -> Option<RaftMessage> {
     let kind = kind_from_raft(message.msg_type)?;
     let snapshot = (kind == RaftMessageKind::Snapshot).then(|| {

@@ -1,18 +1,19 @@
-//! Election timeouts, drawn from a seed.
+//! Deterministic randomized election timeouts.
 //!
-//! raft draws from the thread's generator, which no seed can reproduce, and reads the value only at a tick. So a value
-//! drawn here is set before every tick. It is drawn anew whenever role or term changed and whenever a timeout has
-//! passed, as raft would.
+//! raft-rs picks its timeouts with the thread-local random generator, which can't be seeded, and only reads the value
+//! on a tick. It is therefore overwritten before every tick with a value generated here. As in raft-rs, a new value is
+//! generated whenever the role or term changes and whenever a timeout expires.
 
 use raft::StateRole;
 
-/// raft's limits are fixed when it is made: the least is the election timeout, the most is this.
+/// The upper bound on the randomized election timeout that raft-rs is configured with, in ticks. The bounds are fixed
+/// when the Raft group is created, and the lower bound is the base election timeout.
 pub(super) const ELECTION_TICKS_MAX: usize = 1_000_000;
 
-/// A timeout that never passes: for a replica that must not campaign.
+/// An election timeout so long that it effectively never expires, for a replica that must not campaign.
 const NEVER: usize = ELECTION_TICKS_MAX - 1;
 
-/// Draws election timeouts from a seed.
+/// Generates randomized election timeouts deterministically from a seed.
 #[derive(Debug)]
 pub(super) struct ElectionClock {
     random: u64,
@@ -21,15 +22,16 @@ pub(super) struct ElectionClock {
     randomized_ticks: usize,
 }
 
-/// How eager a replica is to lead.
+/// How soon a replica campaigns after losing contact with its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CampaignReadiness {
-    /// It campaigns after 1 to 2 election timeouts.
+    /// The replica campaigns after 1 to 2 election timeouts.
     Ready,
-    /// Its state is not proven yet: it leaves the others the first chance, and campaigns after 2 to 4.
+    /// The replica campaigns after 2 to 4 election timeouts, which gives the others the first chance. Used when its
+    /// state isn't verified yet, or its node is slow or declines leadership.
     Unverified,
-    /// It must not campaign at all: a snapshot is being taken over, a promise binds it, it has just stepped down, or
-    /// its node is about to stop.
+    /// The replica must not campaign at all, because it is installing a snapshot, is bound by a lease promise, has just
+    /// stepped down, or its node is shutting down.
     Never,
 }
 
@@ -39,26 +41,27 @@ impl ElectionClock {
         Self { random: seed | 1, election_ticks, seen: None, randomized_ticks: election_ticks }
     }
 
-    /// Forgets the draw: the timeout has passed.
+    /// Discards the current timeout after it expires, so that a new one is generated.
     pub(super) fn reset_timeout(&mut self) {
         self.seen = None;
     }
 
-    /// Whether the timeout for this role and term has been drawn.
+    /// Returns whether a timeout was already generated for the given role and term.
     pub(super) fn has_timeout_for(&self, role: StateRole, term: u64) -> bool {
         self.seen == Some((role, term))
     }
 
-    /// The timeout that was drawn last, as it is for a replica that is ready to lead.
+    /// Returns the most recently generated election timeout in ticks, as it applies to a replica that is ready to lead.
     pub(super) fn randomized_ticks(&self) -> u64 {
         self.randomized_ticks as u64
     }
 
-    /// The timeout to set before the next tick.
+    /// Returns the election timeout in ticks to set before the next tick, generating a new one if the role or term
+    /// changed.
     pub(super) fn timeout(&mut self, role: StateRole, term: u64, readiness: CampaignReadiness) -> usize {
         if self.seen != Some((role, term)) {
             self.seen = Some((role, term));
-            // xorshift64*: it only has to spread.
+            // xorshift64* is good enough, since the values only need to be spread out.
             self.random ^= self.random >> 12;
             self.random ^= self.random << 25;
             self.random ^= self.random >> 27;
@@ -67,7 +70,7 @@ impl ElectionClock {
         }
         match readiness {
             CampaignReadiness::Ready => self.randomized_ticks,
-            // [1, 2) becomes [2, 4).
+            // Scales the range from [1, 2) to [2, 4) election timeouts.
             CampaignReadiness::Unverified => self.randomized_ticks * 2,
             CampaignReadiness::Never => NEVER,
         }

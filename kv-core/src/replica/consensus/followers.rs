@@ -1,8 +1,10 @@
-//! A leader's knowledge of its followers: how far each has got, whether it answers, whether it is being sent a snapshot.
+//! Tracks a leader's view of its followers: how far each has replicated, whether it is responsive, and whether it is
+//! receiving a snapshot.
 //!
-//! raft forgets which followers answered whenever it checks that it still has a majority, until the next heartbeat is
-//! answered. So the ticks at which they were heard are kept here once more. Besides the status, two decisions use them:
-//! a leader puts off a hand-over while it fills a learner that answers, and asks nodes to create replicas that don't.
+//! Raft clears its record of active followers at every quorum check, and only restores it with the next heartbeat
+//! response. This module therefore keeps its own record of each follower's last contact. Apart from status reporting,
+//! two decisions use it: a leader postpones a leadership transfer while catching up a responsive learner, and asks
+//! nodes to create replicas that are unresponsive.
 
 use std::collections::BTreeMap;
 
@@ -14,60 +16,62 @@ use crate::model::{
     types::{LogIndex, NodeId, ReplicaId},
 };
 
-/// Another replica of the group, as its leader knows it.
+/// The status of a follower or learner, as seen by its Raft group's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FollowerStatus {
-    /// The replica.
+    /// The follower's replica id.
     pub replica: ReplicaId,
-    /// Its node.
+    /// The node that hosts the follower.
     pub node: NodeId,
-    /// The last index known to be in its synced log.
+    /// The highest log index that the follower is known to have synced to disk.
     pub matched: LogIndex,
-    /// Whether it has answered within an election timeout, as of now or of an election timeout ago.
+    /// Whether the follower responded within the last election timeout. The value may be up to one election timeout out
+    /// of date.
     pub active: bool,
-    /// Whether it is too far behind the log, and a snapshot is on its way to it.
+    /// Whether the follower is being sent a snapshot because it is too far behind the leader's log.
     pub snapshot: bool,
-    /// Bytes of that snapshot; 0 until its files are known.
+    /// Total size in bytes of the snapshot being sent to the follower, or 0 until its files are known.
     pub snapshot_bytes: u64,
-    /// Bytes of it that the follower has.
+    /// Number of bytes of the snapshot that the follower has been sent so far.
     pub snapshot_sent_bytes: u64,
 }
 
-/// When each follower was last heard.
+/// Records when a leader last received a message from each follower.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    /// Ticks that this replica has led.
+    /// Number of ticks for which this replica has been the leader.
     ticks: u64,
     last_contact: BTreeMap<ReplicaId, u64>,
 }
 
 impl Followers {
-    /// Whether nothing is known, as at a replica that does not lead.
+    /// Returns whether nothing is recorded, as is the case on a replica that isn't the leader.
     pub(super) fn is_empty(&self) -> bool {
         self.ticks == 0 && self.last_contact.is_empty()
     }
 
-    /// A follower was heard so many ticks into those that [`Self::advance_ticks`] is about to count.
+    /// Records contact with a follower at an offset of `ticks` into the ticks that [`Self::advance_ticks`] is about to
+    /// add.
     pub(super) fn record_contact_at(&mut self, replica: ReplicaId, ticks: u64) {
         self.last_contact.insert(replica, self.ticks + ticks);
     }
 
-    /// Whether a replica was heard within so many ticks, since this one leads.
+    /// Returns whether `replica` was in contact within the last `ticks` ticks of the current leadership.
     pub(super) fn has_recent_contact(&self, replica: ReplicaId, ticks: u64) -> bool {
         self.last_contact.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
     }
 
-    /// Forgets replicas that are not in the group any more.
+    /// Removes the replicas for which `is_gone` returns `true`, after they left the group.
     pub(super) fn remove_if(&mut self, is_gone: impl Fn(ReplicaId) -> bool) {
         self.last_contact.retain(|replica, _| !is_gone(*replica));
     }
 
-    /// Counts ticks.
+    /// Advances the tick count by `ticks`, to account for ticks missed while quiescent.
     pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.ticks += ticks;
     }
 
-    /// Counts a tick; a replica that does not lead has no followers.
+    /// Advances the tick count on a leader. On any other replica, clears all follower state.
     pub(super) fn tick(&mut self, leads: bool) {
         if leads {
             self.ticks += 1;
@@ -80,7 +84,7 @@ impl Followers {
         self.record_contact_at(replica, 0);
     }
 
-    /// The status of one follower of this leader.
+    /// Returns the status of one of this leader's followers.
     pub(super) fn status(&self, ReplicaPlace { replica, node }: ReplicaPlace, raft: &Raft<LogStore>) -> FollowerStatus {
         let progress = raft.prs().get(replica.0);
         FollowerStatus {
@@ -89,7 +93,7 @@ impl Followers {
             matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
             active: self.has_recent_contact(replica, raft.election_timeout() as u64),
             snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
-            // The node sends the files, and adds their progress.
+            // The node's snapshot sender fills in the transfer progress.
             snapshot_bytes: 0,
             snapshot_sent_bytes: 0,
         }

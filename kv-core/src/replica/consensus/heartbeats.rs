@@ -1,18 +1,18 @@
-//! Heartbeats of a replica in which nothing else happens, in a few words of memory.
+//! Handles heartbeats for an otherwise idle replica, using only a few words of memory.
 //!
-//! A node may have a thousand replicas, and each hears a tick twenty times a second and a heartbeat ten times. A
-//! replica's memory is spread over dozens of places, and fetching those was nearly all of the cost. So a quiescent
-//! replica leaves [`HeartbeatProxy`] in its place: its term, its commit index, its peers, and the tick at which something
-//! is due at the earliest. They take the ticks, and the heartbeats of this term, and send what raft would have sent.
-//! Anything else wakes the replica first: it is given the ticks and the heartbeats that it missed, and is then as if it
-//! had taken each of them when it came.
+//! A node may have a thousand replicas, each getting twenty ticks and ten heartbeats per second. A replica's state is
+//! spread over dozens of memory locations, and loading them would account for nearly all of the cost. A quiescent
+//! replica is therefore represented by a [`HeartbeatProxy`], which holds its term, commit index, peers and the earliest
+//! tick at which something is due. The proxy absorbs ticks and heartbeats of the current term, and sends the messages
+//! that Raft would have sent. Anything else wakes the replica first. The missed ticks and heartbeats are then replayed,
+//! leaving the replica in the same state as if it had handled each of them on arrival.
 //!
-//! Invariant: there are no quiet groups. Each shard's leader sends each follower a heartbeat as often as ever, and each
-//! heartbeat is answered. Heartbeats of several shards share messages between nodes. They come out of them one by one,
-//! and each is judged, and taken or refused, by itself.
+//! Invariant: quiescence never suppresses heartbeats. Each shard's leader sends them to each follower at the usual
+//! rate, and each one gets a response. Heartbeats of several shards are batched into shared messages between nodes, but
+//! each is validated and accepted or rejected individually.
 //!
-//! This module makes no decisions. A follower is woken at the tick at which its election timeout passes, a leader at
-//! the tick at which it checks whether it heard a majority; raft is told before which followers were heard.
+//! This module makes no decisions. A follower is woken on the tick at which its election timeout expires. A leader is
+//! woken on the tick of its quorum check, and Raft is first notified of the followers that responded.
 
 use raft::{ProgressState, StateRole};
 
@@ -26,28 +26,28 @@ use crate::{
     },
 };
 
-/// Most other replicas of a group whose leader can be quiescent.
+/// Maximum number of other replicas that a Raft group can have for its leader to become quiescent.
 const OTHERS_MAX: usize = 4;
 
-/// Takes ticks and heartbeats in place of a quiescent replica.
+/// Handles ticks and heartbeats on behalf of a quiescent replica.
 #[derive(Clone, Debug)]
 pub(crate) struct HeartbeatProxy {
     leads: bool,
     own: ReplicaId,
     term: Term,
     commit: LogIndex,
-    /// At a leader all others of the group, at a follower its leader.
+    /// The heartbeat peers: all other replicas of the group for a leader, or just the leader for a follower.
     others: [Option<HeartbeatPeer>; OTHERS_MAX],
-    /// Ticks that came and that the replica was not given.
+    /// Number of ticks that the replica has missed while quiescent.
     ticks: u64,
-    /// Ticks since a follower heard its leader, or since a leader last checked whether it had heard a majority.
+    /// Number of ticks since a follower's last heartbeat from its leader, or since a leader's last quorum check.
     elapsed_ticks: u64,
-    /// The replica is woken when so many of those have passed.
+    /// The value of `elapsed_ticks` at which the replica must be woken.
     elapsed_ticks_max: u64,
-    /// Ticks since a leader's last heartbeat.
+    /// Number of ticks since the leader last sent heartbeats.
     since_heartbeat_ticks: u64,
     heartbeat_ticks: u64,
-    /// Heartbeats, or answers, that are to leave at the end of this turn.
+    /// Number of heartbeats or heartbeat responses to send to each peer at the end of this event loop turn.
     unsent: usize,
 }
 
@@ -55,25 +55,25 @@ pub(crate) struct HeartbeatProxy {
 struct HeartbeatPeer {
     replica: ReplicaId,
     node: NodeId,
-    /// How many ticks the replica had missed when this one was last heard, and the commit index that it told; `None` if
-    /// it has not been.
+    /// The proxy's missed tick count when this follower last responded, and the highest commit index that it reported.
+    /// `None` if it hasn't responded since the leader became quiescent.
     last_contact: Option<(u64, LogIndex)>,
 }
 
-/// The work that a tick brings.
+/// The action that a quiescent replica needs in response to a tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TickWork {
-    /// None.
+    /// The tick needs no action.
     None,
-    /// Heartbeats are to be sent at the end of the turn.
+    /// Heartbeats must be sent at the end of the event loop turn.
     SendHeartbeats,
-    /// The replica must be woken, and take the tick itself.
+    /// The replica must be woken to handle the tick itself.
     Wake,
 }
 
 impl HeartbeatProxy {
     pub(crate) fn tick(&mut self) -> TickWork {
-        // Only raft may act on a timeout. This tick is not counted here, because the woken replica takes it.
+        // Only Raft may act on a timeout. Don't count this tick here, because the woken replica will handle it.
         if self.elapsed_ticks + 1 >= self.elapsed_ticks_max {
             return TickWork::Wake;
         }
@@ -81,7 +81,7 @@ impl HeartbeatProxy {
         self.elapsed_ticks += 1;
         self.since_heartbeat_ticks += 1;
 
-        // A follower sends nothing by itself. It only answers in `hear`.
+        // A follower never sends anything on a tick. It only responds to heartbeats, in `receive`.
         if !self.leads || self.since_heartbeat_ticks < self.heartbeat_ticks {
             return TickWork::None;
         }
@@ -90,11 +90,12 @@ impl HeartbeatProxy {
         TickWork::SendHeartbeats
     }
 
-    /// Takes a message from a node. False if it is no heartbeat, or another than is expected: the replica must be woken
-    /// for it.
+    /// Handles a heartbeat or heartbeat response from node `from`. Returns `false` if the message is anything other
+    /// than an expected heartbeat, in which case the replica must be woken to handle it.
     pub(crate) fn receive(&mut self, from: NodeId, message: &RaftMessage) -> bool {
         let Some(heartbeat) = Heartbeat::of(message) else { return false };
-        // A higher commit index or another term would change the replica, so raft must see such a heartbeat.
+        // A higher commit index or a different term would change the replica's state, so Raft must handle such a
+        // heartbeat.
         let is_expected = heartbeat.is_response == self.leads
             && heartbeat.to == self.own
             && heartbeat.term == self.term
@@ -107,8 +108,8 @@ impl HeartbeatProxy {
             return false;
         }
 
-        // A leader notes the answer for `replay`: without it raft would find no majority, and step down. A follower
-        // restarts its election timeout, and owes an answer.
+        // A leader records the response for `replay`, without which Raft's quorum check would fail and the leader would
+        // step down. A follower resets its election timer and queues a response.
         if self.leads {
             let commit = other.last_contact.map_or(LogIndex(0), |(_, commit)| commit).max(heartbeat.commit);
             other.last_contact = Some((self.ticks, commit));
@@ -119,12 +120,12 @@ impl HeartbeatProxy {
         true
     }
 
-    /// Whether anything is to be sent at the end of the turn.
+    /// Returns whether any heartbeats or responses are waiting to be sent at the end of the event loop turn.
     pub(crate) fn has_unsent(&self) -> bool {
         self.unsent > 0
     }
 
-    /// Sends the messages that raft would have had ready.
+    /// Sends the pending heartbeats or heartbeat responses that Raft would have produced.
     pub(crate) fn send(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
         let Self { leads, own: from, term, commit, .. } = *self;
         for _ in 0..std::mem::take(&mut self.unsent) {
@@ -135,7 +136,7 @@ impl HeartbeatProxy {
         }
     }
 
-    /// Ticks that the replica missed.
+    /// Returns the number of ticks that the replica has missed while quiescent.
     pub(crate) fn ticks(&self) -> u64 {
         self.ticks
     }
@@ -144,11 +145,12 @@ impl HeartbeatProxy {
         Heartbeat { is_response: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
     }
 
-    /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.
+    /// Creates a proxy for a replica that has nothing to handle except ticks and heartbeats. Returns `None` if the
+    /// replica has other work.
     pub(crate) fn for_quiescent(consensus: &Consensus, cx: &Context<'_>) -> Option<Self> {
         let raft = &consensus.raft.raft;
-        // The stand-in can only count and repeat heartbeats. So nothing may be left to sync or to commit, and no
-        // campaign or hand-over may be under way.
+        // The proxy can only count ticks and repeat heartbeats. There must be nothing left to sync or commit, and no
+        // campaign or leadership transfer in progress.
         if !consensus.is_idle()
             || consensus.waits_for_log()
             || !consensus.campaigns.is_quiescent()
@@ -164,7 +166,7 @@ impl HeartbeatProxy {
             "with no Ready left, the term is synced: heartbeats may leave at once"
         );
 
-        // A leader must be woken for its check of the majority, and a follower for its election timeout.
+        // A leader must be woken for its quorum check, and a follower for its election timeout.
         let (leads, elapsed_ticks_max) = match raft.state {
             StateRole::Leader if leads_quiescent_followers(consensus, cx) => (true, raft.election_timeout() as u64),
             StateRole::Follower if raft.promotable() && consensus.followers.is_empty() => {
@@ -188,7 +190,7 @@ impl HeartbeatProxy {
         })
     }
 
-    /// Gives raft the ticks and the heartbeats that were taken in its place.
+    /// Replays into Raft the ticks and heartbeats that the proxy handled while the replica was quiescent.
     pub(crate) fn replay(&self, consensus: &mut Consensus) {
         debug_assert_eq!(
             (consensus.leads(), consensus.term(), consensus.commit()),
@@ -203,12 +205,13 @@ impl HeartbeatProxy {
             for _ in 0..self.ticks {
                 raft.tick();
             }
-            // The ticks have made only heartbeats. All but those of this turn have already been sent in raft's place.
+            // These ticks only produced heartbeats. The proxy already sent all of them except those of the current
+            // turn.
             let unsent = self.unsent * self.others.iter().flatten().count();
             raft.msgs.drain(..raft.msgs.len().saturating_sub(unsent));
 
-            // raft must learn which followers have answered, or its next check of the majority would depose this
-            // leader.
+            // Raft must be notified of the followers that responded, or its next quorum check would make this leader
+            // step down.
             for other in self.others.iter().flatten() {
                 if let Some((ticks, commit)) = other.last_contact {
                     consensus.followers.record_contact_at(other.replica, ticks);
@@ -217,8 +220,8 @@ impl HeartbeatProxy {
             }
             consensus.followers.advance_ticks(self.ticks);
         } else {
-            // raft gets only the heartbeats whose answers have not left yet, so that it makes those answers. All others
-            // have only restarted the election timeout, which is set directly.
+            // Only replay the heartbeats whose responses haven't been sent yet, so that Raft produces those responses.
+            // The others only reset the election timer, which is set directly.
             for other in self.others.iter().flatten() {
                 for _ in 0..self.unsent {
                     let _ = consensus.raft.step(message_to_raft(&self.heartbeat_from(other, self.commit)));
@@ -236,12 +239,12 @@ impl HeartbeatProxy {
     }
 }
 
-/// Whether a leader has nothing to send but heartbeats, and need not hand over to the preferred leader, which does
-/// not change.
+/// Returns whether a leader has nothing to send except heartbeats and has no reason to transfer leadership. The
+/// preferred leader doesn't change while the replica is quiescent.
 fn leads_quiescent_followers(consensus: &Consensus, cx: &Context<'_>) -> bool {
     let raft = &consensus.raft.raft;
-    // raft sends an append when a follower that lags answers a heartbeat, and the stand-in can't do that. So every
-    // follower must have the whole log.
+    // Raft sends an append when a lagging follower responds to a heartbeat, which the proxy can't do. Every follower
+    // must therefore have the entire log.
     let last = raft.raft_log.last_index();
     !consensus.is_transferring_leadership()
         && !consensus.configuration.is_joint()
@@ -262,7 +265,7 @@ fn heartbeat_peers(consensus: &Consensus, leads: bool) -> Option<[Option<Heartbe
         consensus.node_of(replica).map(|node| HeartbeatPeer { replica, node, last_contact: None })
     };
     if leads {
-        // In the order in which raft has its messages ready.
+        // Keep the order in which Raft produces its messages.
         let ids = consensus.raft.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != consensus.id.0);
         for (place, id) in ids.enumerate() {
             *others.get_mut(place)? = Some(other(id)?);

@@ -1,16 +1,17 @@
-//! Hands the leadership to the replica that should have it.
+//! Transfers leadership to the replica that should have it.
 //!
-//! A leader hands its leadership to the shard's preferred leader once that has been fit for a while. A leader that is
-//! not fit itself (its state is not proven, its disk is nearly full, its log is past its bound or stalls, or its node
-//! is slow or stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's
-//! node drains.
+//! A leader transfers leadership to the shard's preferred leader once that replica has been eligible for a while. A
+//! leader that is itself ineligible transfers leadership to any eligible replica. It is ineligible if its state is
+//! unverified, its disk is nearly full, its WAL is over its size limit or stalled, or its node is slow or shutting
+//! down. A transfer to the preferred leader waits for any replica move to finish, unless the leader's node is draining.
 //!
-//! While the preferred leader is not fit, the leadership goes to a *substitute*: a fit replica whose node has a higher
-//! [`Suitability`] than the leader's. So it leaves a node that drains, and returns to the leader zone.
+//! While the preferred leader is ineligible, leadership goes to a *substitute*: an eligible replica whose node has a
+//! higher [`Suitability`] than the leader's. This moves leadership off draining nodes and back into the leader zone.
 //!
-//! A hand-over has two halves. First the leader only notes its successor, and proposes nothing more. It tells raft when
-//! it has answered all that it proposed. A leader that is deposed sooner could only call those writes unknown, and a
-//! caller without a session may not send them again.
+//! A transfer has two phases. In the first, the leader only records its successor and stops proposing. The second
+//! phase, the transfer in Raft itself, starts once the leader has responded to everything that it proposed. A leader
+//! that was deposed earlier could only report the outcome of those writes as unknown, and a client without a session
+//! can't safely retry them.
 
 use std::cmp::Reverse;
 
@@ -26,85 +27,89 @@ use crate::{
     turn::Context,
 };
 
-/// A leader that is not fit leads for so many election timeouts before it gives the leadership away.
+/// Number of election timeouts for which an ineligible leader keeps its leadership before transferring it.
 const INELIGIBLE_TIMEOUTS: u64 = 2;
-/// Each time that the leadership comes back to a replica that is still not fit it stays twice as long, up to this many
-/// times: where no replica is fit, what could make one so (above all a snapshot on its way to a follower that lags)
-/// needs a leader that stays.
+/// Maximum number of times that an ineligible leader's transfer delay is doubled. The delay doubles whenever leadership
+/// returns to a replica that is still ineligible. If no replica is eligible, recovery needs a stable leader, above all
+/// to finish sending a snapshot to a lagging follower.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
-/// After so many times that time without the leadership, a replica forgets how often it came back.
+/// An ineligible leader waits longer before each successive leadership transfer. That backoff resets after this many
+/// backoff periods as a follower.
 const BACKOFF_RESET_FACTOR: u64 = 16;
 
-/// An offer of the leadership counts as failed this many ticks after an election timeout.
+/// Number of ticks beyond an election timeout after which a leadership transfer attempt counts as failed.
 const OFFER_TICKS: u64 = 2;
 
-/// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up,
-/// and the certificates of all nodes often expire together.
+/// Number of election timeouts for which a leader that declines leadership backs off after finding no successor. Each
+/// transfer attempt delays writes, and the cause often affects all nodes at once, as when their certificates expire
+/// together.
 const DECLINE_BACKOFF_TIMEOUTS: u64 = 20;
 
-/// The counters by which a leader decides when to hand over.
+/// The timers and counters that a leader uses to decide when to transfer leadership.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTransferState {
-    /// For how long the preferred leader has been fit to lead.
+    /// How long the preferred leader has been eligible to lead.
     preferred: EligibleStreak,
-    /// For how long there has been a substitute, while the preferred leader was not fit.
+    /// How long a substitute leader has been available while the preferred leader was ineligible.
     substitute: EligibleStreak,
-    /// When a substitute last got an offer, on the steady clock.
+    /// When a leadership transfer to a substitute was last started, on the steady clock.
     substituted_at: Option<Time>,
-    /// The commit index at the last two ticks at which this replica led, the older one first.
+    /// The commit index at the last two ticks during which this replica was the leader, older first.
     commits: [LogIndex; 2],
-    /// For how many ticks this replica has led.
+    /// Number of ticks for which this replica has been the leader, excluding ticks during a leadership transfer.
     leading_ticks: u64,
-    /// Ticks since the last hand-over to the preferred leader; saturating.
+    /// Number of ticks since the last transfer to the preferred leader, or the last transfer attempt by a node that is
+    /// slow or declines leadership. Saturates instead of overflowing.
     since_transfer_ticks: u64,
     has_transferred: bool,
-    /// A hand-over is under way.
+    /// Whether a leadership transfer is in progress.
     is_transferring: bool,
-    /// How many others this leader has offered the leadership since it leads, because it should not lead.
+    /// Number of transfers that this leader has attempted during its current leadership because it is ineligible.
     offers: u64,
-    /// For how many ticks this replica has led since its node was told to stop.
+    /// Number of ticks for which this replica has been the leader since its node was asked to shut down.
     stopping_ticks: u64,
-    /// All others have been offered the leadership since then, and none has taken it.
+    /// Whether leadership was offered to all other voters since the shutdown request, and none took over.
     are_offers_exhausted: bool,
-    /// How often this replica gave the leadership away because it was not fit, and may have got it back from others
-    /// that are not fit either.
+    /// Number of times that this replica transferred leadership away for being ineligible. It may have got leadership
+    /// back from replicas that are ineligible too, so this count drives the backoff.
     ineligible_transfers: u32,
-    /// Ticks since this replica last led.
+    /// Number of ticks since this replica was last the leader.
     since_led_ticks: u64,
-    /// The shard's time at the last tick, with the term in which this replica led then.
+    /// The shard's time to write to the log before a leadership transfer, as of the last tick, along with the leader's
+    /// term at that point.
     time_at_transfer: Option<(Term, LogTime)>,
     successor: Option<Successor>,
 }
 
-/// The replica that gets the leadership, while raft does not know yet.
+/// The target of a leadership transfer during its first phase, before Raft is notified.
 #[derive(Clone, Copy, Debug)]
 struct Successor {
     replica: ReplicaId,
-    /// The term in which this replica chose it.
+    /// The term in which the leader chose this successor.
     term: Term,
     waited_ticks: u64,
 }
 
-/// How well a node suits the leadership. The fields are in the order of their weight.
+/// How suitable a node is for leading a shard. Fields are compared in order, most important first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Suitability {
-    /// It neither drains nor leaves.
+    /// Whether the node is neither draining nor leaving the cluster.
     stays: bool,
-    /// It is not in a crash loop.
+    /// Whether the node is stable, meaning that it isn't in a crash loop.
     is_stable: bool,
     is_in_leader_zone: bool,
 }
 
-/// Counts the ticks for which a successor has been fit.
+/// Tracks for how many ticks a potential successor has been continuously eligible to lead.
 #[derive(Debug, Default)]
 struct EligibleStreak {
     eligible_ticks: u64,
-    /// For how many ticks in a row it has not been.
+    /// Number of consecutive ticks for which the successor has been ineligible.
     ineligible_ticks: u64,
 }
 
 impl EligibleStreak {
-    /// Counts a tick. Returns whether that has ended a streak.
+    /// Records whether the successor was eligible in this tick. Returns whether that ended its streak.
     fn tick(&mut self, is_eligible: bool, heartbeat_ticks: u64) -> bool {
         if is_eligible {
             self.ineligible_ticks = 0;
@@ -112,25 +117,27 @@ impl EligibleStreak {
             return false;
         }
 
-        // Once in each election timeout raft forgets which followers have answered, so a healthy one looks silent
-        // until it answers the next heartbeat. Only a longer gap restarts the count.
+        // Raft clears its record of active followers once per election timeout, so a healthy follower looks
+        // unresponsive until its next heartbeat response. Only a longer gap resets the streak.
         self.ineligible_ticks += 1;
         self.ineligible_ticks > 2 * heartbeat_ticks && std::mem::take(&mut self.eligible_ticks) > 0
     }
 }
 
 impl LeaderTransferState {
-    /// For how long this replica leads, if it is not fit, before it gives the leadership away.
+    /// Returns the number of ticks for which this replica stays leader while ineligible before transferring leadership,
+    /// including backoff.
     fn ineligible_ticks_max(&self, election_ticks: u64) -> u64 {
         (INELIGIBLE_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(BACKOFF_DOUBLINGS_MAX)
     }
 
-    /// Whether a tick would only count.
+    /// Returns whether no leadership transfer is in progress, so that a tick would only advance counters.
     pub(super) fn is_quiescent(&self) -> bool {
         !self.is_transferring
     }
 
-    /// Counts ticks in which the replica was fit to lead. If it led, no other replica was the preferred leader.
+    /// Accounts for ticks missed while the replica was quiescent. The replica was eligible throughout and, if it was
+    /// the leader, no other replica was the preferred leader.
     pub(super) fn advance_ticks(&mut self, ticks: u64, leads: bool) {
         if ticks == 0 {
             return;
@@ -145,7 +152,8 @@ impl LeaderTransferState {
         }
     }
 
-    /// Each tick: a replica that is fit, or has long not led, forgets how often it gave the leadership away.
+    /// Resets the transfer backoff if the replica is eligible or hasn't been the leader for a long time. Called on
+    /// every tick.
     pub(super) fn record_eligibility(&mut self, is_eligible: bool, leads: bool, election_ticks: u64) {
         self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
         if is_eligible || self.since_led_ticks > BACKOFF_RESET_FACTOR * self.ineligible_ticks_max(election_ticks) {
@@ -153,7 +161,7 @@ impl LeaderTransferState {
         }
     }
 
-    /// The replica has a new role or term.
+    /// Resets the per-leadership state after the replica's role or term changed.
     pub(super) fn begin_role(&mut self, leads: bool) {
         point!(LeaderTransferDone if self.is_transferring && !leads);
         self.is_transferring = false;
@@ -164,19 +172,19 @@ impl LeaderTransferState {
         self.offers = 0;
     }
 
-    /// Forgets which replicas have declined the leadership.
+    /// Resets the count of attempted transfers, so that all voters are offered leadership again.
     pub(super) fn reset_offers(&mut self) {
         self.offers = 0;
     }
 }
 
 impl Consensus {
-    /// Whether this replica leads and may still find another that takes the leadership.
+    /// Returns whether this replica is the leader and may still find another replica to take over leadership.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.leads() && !self.transfers.are_offers_exhausted
     }
 
-    /// Begins to hand the leadership to a node; false if it has no voting replica.
+    /// Starts a leadership transfer to the replica on node `to`. Returns `false` if that node has no voting replica.
     pub(crate) fn transfer_to_node(&mut self, to: NodeId) -> bool {
         let Some(replica) = self.replica_on(to).filter(|replica| self.is_voter(*replica)) else { return false };
         if replica != self.id {
@@ -185,21 +193,23 @@ impl Consensus {
         true
     }
 
-    /// The preferred leader's replica, if it has one.
+    /// Returns the id of the replica on the shard's preferred leader node, if there is one.
     pub(super) fn preferred_leader(&self, cx: &Context<'_>) -> Option<ReplicaId> {
         cx.map.row(self.shard).and_then(ShardRow::preferred_leader).and_then(|node| self.replica_on(node))
     }
 
-    /// Each tick at the leader: gives the leadership away if it must, or to the preferred leader if it may.
+    /// Starts a leadership transfer if this leader is ineligible, or if the preferred leader or a substitute is ready
+    /// to take over. Called on every tick on the leader.
     pub(super) fn maybe_transfer_leadership(&mut self, has_state: bool, cx: &Context<'_>) {
         self.tick_successor(cx.settings.election_ticks);
 
-        // Under steady writes the slower follower is always a few entries behind, and fit all the same.
+        // Compare followers against an older commit index. Under constant writes the slower follower is always a few
+        // entries behind, but it is still eligible.
         let [commit_before, last_commit] = self.transfers.commits;
         self.transfers.commits = [last_commit, self.commit()];
 
-        // raft gives a transfer up after an election timeout, and reports nothing. So each tick looks whether one is
-        // still under way, and begins no second one meanwhile.
+        // Raft silently aborts a transfer after an election timeout. Check on every tick whether one is still in
+        // progress, and don't start another until it ends.
         let is_transferring = self.is_transferring_leadership();
         let is_stopping = self.leadership.is_stopping;
         let transfers = &mut self.transfers;
@@ -213,8 +223,8 @@ impl Consensus {
 
         transfers.leading_ticks += 1;
 
-        // A node that stops waits for its hand-overs. If no voter takes the leadership, the node must stop all the
-        // same.
+        // A node that is shutting down waits for its leadership transfers, but it must still shut down if no voter
+        // takes over.
         if is_stopping && self.has_offered_to_all(cx.settings.election_ticks) {
             point!(LeaderTransferTargetsExhausted if !self.transfers.are_offers_exhausted);
             self.transfers.are_offers_exhausted = true;
@@ -257,7 +267,8 @@ impl Consensus {
         self.transfer_leadership(preferred);
     }
 
-    /// Hands over to the most suitable voter that has the log up to an index, if it suits better than this replica.
+    /// Transfers leadership to the most suitable voter that has replicated the log up to `index`, if it is more
+    /// suitable than this replica and the transfer is due.
     fn transfer_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
@@ -283,15 +294,16 @@ impl Consensus {
         self.transfer_leadership(substitute);
     }
 
-    /// Whether a successor has been fit for long enough.
+    /// Returns whether a successor has been eligible for long enough, and nothing else delays the leadership transfer.
     fn is_transfer_due(&self, successor: &EligibleStreak, has_paused: bool, cx: &Context<'_>) -> bool {
-        // An operator waits for a node that drains or leaves, so its hand-over skips the usual delays.
+        // An operator is waiting for a node that is draining or leaving, so its transfers skip the usual delays.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas();
         if is_urgent && successor.eligible_ticks >= 2 * cx.settings.election_ticks {
             return true;
         }
 
-        // During a move a new leader would have other files, and would begin to fill the learner anew.
+        // During a replica move, a new leader would have different checkpoint files and would have to restart the
+        // learner's catch-up.
         let is_moving = self.is_catching_up_learner() || self.configuration.is_joint();
         successor.eligible_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving
     }
@@ -306,13 +318,15 @@ impl Consensus {
         }
     }
 
-    /// A leader that is not fit gives the leadership away. It does not know whether another replica is any fitter. So
-    /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
-    /// another replica in each term: the leadership comes to rest at one that is fit.
+    /// Transfers leadership from an ineligible leader to another voter.
+    ///
+    /// The leader can't be sure that any other replica is in better shape. It therefore waits a while after being
+    /// elected, backs off further each time that leadership returns, and picks a different replica in each term, so
+    /// that leadership eventually settles on an eligible replica.
     fn transfer_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
         let declines_leadership = cx.pressure.declines_leadership() || cx.pressure.is_slow();
-        // A node that is leaving has no time to wait. One that is slow or stands aside pauses only after all voters
-        // have had an offer. Any other leads for a while first, since its successor may be no fitter.
+        // A node that is leaving can't wait. A node that is slow or declines leadership only backs off after trying all
+        // voters. Any other node stays leader for a while first, since its successor may be ineligible too.
         let waits = match (cx.pressure.must_transfer_immediately(), declines_leadership) {
             (true, _) => false,
             (false, true) => self.is_offer_backing_off(cx.settings.election_ticks),
@@ -343,7 +357,8 @@ impl Consensus {
         self.transfer_leadership(other);
     }
 
-    /// Whether a leader that stands aside, or is slow, waits with its next offer, because all others have just declined one.
+    /// Returns whether a leader that is slow or declines leadership should delay its next transfer attempt, because all
+    /// other voters recently declined one.
     fn is_offer_backing_off(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
         let transfers = &self.transfers;
@@ -355,28 +370,30 @@ impl Consensus {
         self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 
-    /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just
-    /// started, and know only the last time in the log.
+    /// Sets the shard time to write to the log before a leadership transfer, or `None` if no keys have an expiry time.
+    /// The next leader may have just restarted, and would only know the last time recorded in the log.
     pub(crate) fn set_time_at_transfer(&mut self, time: Option<LogTime>) {
         self.transfers.time_at_transfer = time.map(|time| (self.term(), time));
     }
 
-    /// The first half of a hand-over: the leader proposes nothing more, and gives up its leases.
+    /// Starts the first phase of a leadership transfer, in which the leader stops proposing and revokes its read
+    /// leases.
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
         debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
-        // The time must be proposed before the successor is set: from then on this leader proposes nothing.
+        // Propose the time before setting the successor, because the leader can't propose anything after that.
         let parting = self.transfers.time_at_transfer.take().filter(|(term, _)| *term == self.term());
         if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_transferring_leadership() && to != self.id)
         {
             point!(TimeRecorded);
-            // Without the entry keys go later, never earlier.
+            // If the proposal fails, keys expire later than they should, but never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }
 
-        // The successor's election ignores the voters' promises, so a lease that rests on them would allow stale reads.
+        // The successor's election bypasses the voters' lease promises, so a lease based on them could serve stale
+        // reads.
         self.promise.revoke_leases(self.term());
 
-        // An operator who asks again and again must not keep the writes waiting.
+        // Keep the elapsed wait, so that an operator's repeated transfer requests can't block writes indefinitely.
         let waited_ticks = self.successor().map_or(0, |earlier| earlier.waited_ticks);
         self.transfers.successor = Some(Successor { replica: to, term: self.term(), waited_ticks });
     }
@@ -386,13 +403,14 @@ impl Consensus {
         self.transfers.successor.filter(|successor| self.leads() && successor.term == self.term())
     }
 
-    /// Whether a hand-over waits for [`Self::start_raft_transfer`].
+    /// Returns whether a leadership transfer is in its first phase, waiting for [`Self::start_raft_transfer`].
     #[inline]
     pub(crate) fn has_successor(&self) -> bool {
         self.successor().is_some()
     }
 
-    /// Ends the wait after half an election timeout. The disk may be stalled, and apply nothing any more.
+    /// Ends the first phase of a leadership transfer after half an election timeout, because a stalled disk may never
+    /// finish applying the pending entries.
     fn tick_successor(&mut self, election_ticks: u64) {
         let Some(successor) = &mut self.transfers.successor else { return };
         successor.waited_ticks += 1;
@@ -402,16 +420,17 @@ impl Consensus {
         }
     }
 
-    /// The second half of a hand-over: raft brings the successor's log up to date, and tells it to campaign.
+    /// Starts the second phase of a leadership transfer, in which Raft brings the successor's log up to date and sends
+    /// it `TimeoutNow`.
     pub(crate) fn start_raft_transfer(&mut self) {
-        // The successor may have lost its vote while the leader waited.
+        // The successor may have been demoted to a learner during the first phase.
         if let Some(successor) = self.successor().filter(|successor| self.is_voter(successor.replica)) {
             self.raft.transfer_leader(successor.replica.0);
         }
         self.transfers.successor = None;
     }
 
-    /// Whether another replica votes, answers, and has all entries up to an index.
+    /// Returns whether `replica` is a recently active voter that has replicated the log up to `index`.
     fn has_log_up_to(&self, replica: ReplicaId, index: LogIndex) -> bool {
         self.is_voter(replica) && self.is_recently_active(replica) && self.matched(replica) >= Some(index)
     }
@@ -420,29 +439,29 @@ impl Consensus {
         self.node_of(replica).is_some_and(|node| cx.health.is_ineligible(node))
     }
 
-    /// Whether each other voter was offered the leadership since the node was told to stop, or would have been if it
-    /// were fit.
+    /// Returns whether, since the shutdown request, leadership was offered to every other voter or enough time has
+    /// passed to have done so.
     fn has_offered_to_all(&self, election_ticks: u64) -> bool {
         let others = self.other_voters();
         self.transfers.offers >= others || self.transfers.stopping_ticks > others * (election_ticks + OFFER_TICKS)
     }
 
-    /// Another voter that has all that is committed, a different one each term and after each offer that came to
-    /// nothing. The most suitable nodes come first.
+    /// Picks another voter that has all committed entries as the target of a leadership transfer. The choice rotates
+    /// with each term and each failed attempt, and the most suitable nodes come first.
     fn pick_successor(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
         let (ineligible, fit): (Vec<_>, Vec<_>) =
             caught_up.partition(|replica| self.is_on_ineligible_node(*replica, cx));
 
-        // A slow leader still serves, which a successor with a full disk would not.
+        // A slow leader can still serve requests, whereas a successor with a full disk couldn't.
         let accepts_ineligible = !has_state || cx.pressure.is_degraded();
         let mut choice = if fit.is_empty() && accepts_ineligible { ineligible } else { fit };
         let count = choice.len().max(1) as u64;
         choice.rotate_left((self.term().0 % count) as usize);
 
-        // Two suitable replicas would choose each other for ever if no ping told them of each other's trouble. None
-        // tells of a missing state.
+        // Only sort by suitability if pings report ineligibility. Otherwise two suitable but ineligible replicas would
+        // keep choosing each other. Pings never report a missing state.
         if has_state && cx.map.map().members.level >= Level::SLOW_NODES {
             choice.sort_by_key(|replica| Reverse(self.suitability(*replica, cx)));
         }

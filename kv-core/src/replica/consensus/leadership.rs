@@ -1,4 +1,4 @@
-//! Gives raft its ticks and messages, and reports changes of the replica's role.
+//! Feeds ticks and messages to Raft, and reports changes in the replica's role.
 
 use raft::StateRole;
 
@@ -18,13 +18,13 @@ use crate::{
     },
 };
 
-/// The role that was last reported, and whether the replica may still take another.
+/// Tracks the replica's last reported role, and whether it is still allowed to campaign.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
     seen: SeenRole,
-    /// The same leader by raft's number.
+    /// The raft-rs id of the last reported leader.
     seen_leader: u64,
-    /// The node is about to stop: its replicas do not campaign any more.
+    /// Whether the node is shutting down, in which case the replica no longer campaigns.
     pub(super) is_stopping: bool,
 }
 
@@ -35,43 +35,45 @@ struct SeenRole {
     leader: Option<NodeId>,
 }
 
-/// Role, term or leader have changed since the last call of [`Consensus::observe`].
+/// Describes a change in a replica's role, term or known leader since the last call to [`Consensus::observe`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RoleChange {
     pub(crate) led_before: bool,
     pub(crate) leads: bool,
-    /// Role or term has changed, not only the leader that the replica knows.
+    /// Whether the role or term changed, as opposed to only the known leader.
     pub(crate) is_new_role_or_term: bool,
 }
 
 impl Consensus {
-    /// The replica's state is lost: it leaves the first campaign to replicas that have one, and offers its checkpoint
-    /// to no follower.
+    /// Handles the loss of the replica's state. Cancels early campaigns, so that replicas with a state go first, and
+    /// stops offering the checkpoint to followers.
     pub(crate) fn lose_state(&mut self) {
         self.campaigns = Campaigns::default();
         self.raft.mut_store().clear_checkpoint();
     }
 
-    /// The node is about to stop.
+    /// Prepares the replica for its node shutting down.
     ///
-    /// Invariant: from now on the replica never campaigns, even when it is told to. The others would have to elect anew
-    /// when the node is gone, and nodes that stop together would hand a leadership to each other again and again. Nodes
-    /// of release 0.1.0 still take leaderships while they stop.
+    /// Invariant: from now on the replica never campaigns, even on `TimeoutNow`. Otherwise the others would need
+    /// another election once the node is gone, and nodes that shut down together would keep passing leadership between
+    /// them. Nodes running release 0.1.0 still accept leadership while shutting down.
     ///
-    /// A replica that leads offers the leadership to the others in turn, and gives up once all have had an offer.
+    /// If the replica is the leader, it offers leadership to each of the other voters in turn, and gives up once it has
+    /// tried them all.
     pub(crate) fn prepare_to_stop(&mut self) {
         self.leadership.is_stopping = true;
         self.transfers.reset_offers();
     }
 
-    /// One tick of the logical clock. `applied` is the last index applied, if the replica has a proven state;
-    /// `is_current` says that the state was once proven to be current.
+    /// Advances Raft's logical clock by one tick. `applied` is the last applied index, or `None` if the replica has no
+    /// verified state. `is_current` is whether the state was ever confirmed to be up to date.
     pub(crate) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_>) {
         let role = self.raft.raft.state;
         let term = self.raft.raft.term;
 
-        // raft draws its own timeout at each change of role or term, from a generator that no seed controls. So ours is
-        // set before every tick. A replica that could not serve gets a longer one, and lets the others campaign first.
+        // raft-rs picks its own timeout on every role or term change, using an unseeded generator, so overwrite it
+        // before every tick. A replica that couldn't serve requests gets a longer timeout, which lets the others
+        // campaign first.
         let can_serve = applied.is_some() && !cx.pressure.declines_leadership() && !cx.pressure.is_slow();
         let readiness = self.campaign_readiness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, readiness);
@@ -81,8 +83,8 @@ impl Consensus {
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
         self.raft.tick();
 
-        // raft resets this count when the timeout passes. Candidates that have split the vote need new timeouts, or
-        // they would split it again.
+        // Raft resets this counter when the timeout expires. Candidates that split the vote need new timeouts, or they
+        // would split it again.
         if !self.leads() && self.raft.raft.election_elapsed == 0 {
             self.election.reset_timeout();
         }
@@ -96,7 +98,8 @@ impl Consensus {
 
         self.step_down_if_stalled(cx);
 
-        // A leader has nobody to probe. Its commit index is current once it has committed an entry of its own term.
+        // A leader needs no ReadIndex request. Its commit index is current once it has committed an entry of its own
+        // term.
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
 
@@ -122,10 +125,11 @@ impl Consensus {
         }
     }
 
-    /// Takes a message of the group from another node. A follower whose log is full takes no entries of it.
+    /// Validates a Raft message from another node and passes it to Raft. If `is_log_full` is set, any entries in the
+    /// message are dropped.
     ///
     /// # Errors
-    /// If the message proves that this replica's log is not the group's.
+    /// Fails if the message shows that this replica's log has diverged from the group's.
     pub(crate) fn step(
         &mut self,
         from: NodeId,
@@ -133,13 +137,14 @@ impl Consensus {
         is_log_full: bool,
         cx: &mut Context<'_>,
     ) -> Result<(), &'static str> {
-        // raft panics on some messages that no honest peer sends, so each is judged before raft sees it.
+        // raft-rs panics on some messages that a correct peer would never send, so validate each message first.
         match validate::check_message(self, from, message, cx.map) {
             MessageAction::Step => {}
             MessageAction::Drop => return Ok(()),
             MessageAction::Refuse(reason) => {
                 cx.refuse_message(from, self.shard, reason);
-                // A heartbeat commits only what this replica has acknowledged, and so has synced.
+                // A heartbeat only commits entries that this replica acknowledged, and therefore synced. If they are
+                // missing, its disk was rolled back.
                 if reason == MessageRefusal::CommitBeyondLog {
                     cx.notice(Notice::RolledBack { leader: from, shard: self.shard });
                 }
@@ -151,8 +156,8 @@ impl Consensus {
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
 
-        // raft obeys `TimeoutNow` at once, whatever its election timeout is. A replica that must not lead therefore
-        // drops the message, and the old leader goes on when the transfer times out.
+        // Raft acts on `TimeoutNow` immediately, regardless of its election timeout. A replica that must not lead
+        // therefore drops the message, and the old leader resumes when the transfer times out.
         if message.kind == RaftMessageKind::TimeoutNow
             && (self.leadership.is_stopping || cx.pressure.declines_leadership())
         {
@@ -164,7 +169,7 @@ impl Consensus {
             self.stall.record_leader_transfer();
         }
 
-        // The leader may be answering reads under a lease that rests on this replica's promise to elect no other.
+        // The leader may be serving reads under a lease that relies on this replica's promise not to elect anyone else.
         if self.promise.forbids(message, cx.steady) {
             point!(ElectionHeldByAPromise);
             return Ok(());
@@ -173,15 +178,15 @@ impl Consensus {
             return Ok(());
         }
 
-        // An append carries the leader's real commit index. A heartbeat carries no more than this replica has
-        // acknowledged, and so never shows that it lags.
+        // An append carries the leader's actual commit index. A heartbeat's is capped at what this replica
+        // acknowledged, so it never reveals lag.
         if message.kind == RaftMessageKind::Append {
             self.catch_up.record_commit(message.commit);
         }
         let mut message = message_to_raft(message);
-        // Invariant: a follower at its log's bound never falls silent. It takes an append as if that had no entries.
-        // Its answer tells the leader where it stands, and its commit index still moves, so that it can apply, or take
-        // over a state.
+        // Invariant: a follower whose log is full keeps responding. It treats an append as if it had no entries. Its
+        // response reports its position to the leader, and its commit index still advances, so that it can apply
+        // entries or install a snapshot.
         if is_log_full {
             point!(AppendWithoutEntries if !message.entries.is_empty());
             message.take_entries();
@@ -190,19 +195,19 @@ impl Consensus {
         if self.leads() {
             self.followers.record_contact(ReplicaId(message.from));
         }
-        // raft drops responses of replicas that it does not know, and proposals without a leader.
+        // Ignore errors: Raft drops responses from unknown replicas, and proposals when there is no leader.
         let _ = self.raft.step(message);
 
         Ok(())
     }
 
-    /// Whether role, term and leader are those that were last reported.
+    /// Returns whether the role, term and leader are unchanged since they were last reported.
     pub(super) fn is_role_reported(&self) -> bool {
         let SeenRole { leads, term, .. } = self.leadership.seen;
         (leads, term, self.leadership.seen_leader) == (self.leads(), self.term(), self.raft.raft.leader_id)
     }
 
-    /// Compares role, term and leader with those that were last reported.
+    /// Returns the change in role, term or leader since the previous call, or `None` if nothing changed.
     pub(crate) fn observe(&mut self) -> Option<RoleChange> {
         let now = SeenRole { leads: self.leads(), term: self.term(), leader: self.leader() };
         let before = std::mem::replace(&mut self.leadership.seen, now);

@@ -1,7 +1,8 @@
-//! The log of one replica in memory, as raft reads it.
+//! A replica's in-memory Raft log, which serves as the storage for raft-rs.
 //!
-//! All entries that are kept are here, from the boundary on; the disk has them too, and is read only at a start.
-//! Entries that raft finds here may not be synced yet: [`super::ready`] tells raft when they are.
+//! It holds every retained entry after the log's truncation point, the boundary. The entries are also in the WAL, which
+//! is only read at startup. Entries in this store may not be synced yet, and [`super::ready`] notifies Raft when they
+//! are.
 
 use std::{cell::Cell, collections::VecDeque};
 
@@ -22,23 +23,23 @@ use crate::{
     },
 };
 
-/// Bytes that an entry takes beside its data, about.
+/// Approximate memory overhead of a log entry in bytes, excluding its data.
 const ENTRY_BYTES: usize = 96;
 
-/// The entries that are kept, and the hard state.
+/// In-memory Raft storage: the retained log entries and the hard state.
 pub(crate) struct LogStore {
     hard_state: HardState,
     boundary: Boundary,
     entries: VecDeque<Entry>,
     data: EntryData,
     bytes: usize,
-    /// Bytes of data that were appended since the replica was opened.
+    /// Total bytes of entry data appended since the replica was opened.
     appended_bytes: u64,
-    /// The newest confirmed checkpoint, which a follower that is too far behind is given.
+    /// The newest confirmed checkpoint, which is sent as a snapshot to followers that are too far behind.
     checkpoint: Option<Boundary>,
-    /// The configuration that raft begins with: that of the index from which entries are handed out.
+    /// Raft's initial group configuration, as of the index from which it starts returning committed entries.
     start: Configuration,
-    /// Set when raft requested a snapshot and there was none that is new enough.
+    /// Whether Raft requested a snapshot when no suitable checkpoint was available.
     snapshot_wanted: Cell<bool>,
 }
 
@@ -71,7 +72,8 @@ impl LogStore {
         self.entries.push_back(entry);
     }
 
-    /// Appends entries without a gap; the first removes all at or above its index.
+    /// Appends contiguous entries to the log. Existing entries at or after the first new entry's index are removed
+    /// first.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -79,8 +81,8 @@ impl LogStore {
             "raft appends without a gap, above what was given up"
         );
 
-        // A new leader may replace entries that were never committed. Its entry conflicts with the one at that index
-        // here, so that one and all behind it go.
+        // A new leader may overwrite entries that were never committed. Remove the conflicting entry and all entries
+        // after it.
         let kept = usize::try_from(first.index - self.boundary.index.0 - 1).expect("kept entries are in memory");
         point!(SuffixTruncated if self.entries.len() > kept);
         while self.entries.len() > kept {
@@ -96,7 +98,8 @@ impl LogStore {
         }
     }
 
-    /// Gives up the entries at or below an index, if they are here; tells the new boundary if it has moved.
+    /// Discards the entries up to and including index `to`. Returns the log's new truncation point, or `None` if the
+    /// log doesn't contain that index.
     pub(crate) fn compact(
         &mut self,
         to: LogIndex,
@@ -106,7 +109,7 @@ impl LogStore {
             return None;
         }
 
-        // The next append is matched against the term of the boundary, so that term must be read before its entry goes.
+        // The next append is matched against the boundary's term, so read that term before removing its entry.
         let term = self.term_at(to)?;
         while self.entries.front().is_some_and(|entry| entry.index <= to.0) {
             let removed = self.entries.pop_front().expect("there is a front");
@@ -122,18 +125,19 @@ impl LogStore {
         Some(self.boundary.clone())
     }
 
-    /// The snapshot takes the place of all entries.
+    /// Replaces the entire log with an installed snapshot that ends at `boundary`.
     pub(crate) fn install(&mut self, boundary: Boundary) {
         self.entries.clear();
         self.data = EntryData::default();
         self.bytes = 0;
 
-        // A snapshot holds only committed entries, so the commit index is at least its index.
+        // A snapshot only contains committed entries, so the commit index is at least the snapshot's index.
         self.hard_state.commit = self.hard_state.commit.max(boundary.index);
         self.boundary = boundary;
     }
 
-    /// Whether raft requested a snapshot that is not here, since the last call of [`Self::take_snapshot_wanted`].
+    /// Returns whether Raft requested a snapshot that wasn't available since the last call to
+    /// [`Self::take_snapshot_wanted`].
     pub(crate) fn is_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.get()
     }
@@ -149,7 +153,7 @@ impl LogStore {
         self.hard_state = hard_state;
     }
 
-    /// The commit index of the hard state.
+    /// Returns the commit index stored in the hard state.
     pub(crate) fn commit(&self) -> LogIndex {
         self.hard_state.commit
     }
@@ -162,7 +166,8 @@ impl LogStore {
         self.checkpoint = Some(checkpoint);
     }
 
-    /// The checkpoint may be unreadable: nothing is offered or given up on its strength.
+    /// Clears the confirmed checkpoint because it may be unreadable. It is then neither offered to followers nor used
+    /// to truncate the log.
     pub(crate) fn clear_checkpoint(&mut self) {
         self.checkpoint = None;
     }
@@ -171,7 +176,7 @@ impl LogStore {
         self.checkpoint.as_ref()
     }
 
-    /// Whether raft asked in vain for a snapshot since the last call.
+    /// Returns whether Raft requested a snapshot that wasn't available since the previous call, and clears the flag.
     pub(crate) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.replace(false)
     }
@@ -188,7 +193,7 @@ impl LogStore {
         self.appended_bytes
     }
 
-    /// Bytes of the entries at or below an index.
+    /// Returns the total size in bytes of the retained entries up to and including `index`.
     pub(crate) fn bytes_up_to(&self, index: LogIndex) -> usize {
         let above = self.entries.iter().rev().take_while(|entry| entry.index > index.0);
         self.bytes - above.map(|entry| ENTRY_BYTES + entry.data.len()).sum::<usize>()
@@ -203,7 +208,8 @@ impl LogStore {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// The term of an entry here, or of the boundary.
+    /// Returns the term of the entry at `index`, or `None` if that is neither a retained entry nor the log's truncation
+    /// point.
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.boundary.index {
             return Some(self.boundary.term);
@@ -211,7 +217,8 @@ impl LogStore {
         self.entry(index).map(|entry| Term(entry.term))
     }
 
-    /// The lowest index above which the entries take at most this many bytes.
+    /// Returns the lowest index such that the entries after it take at most `bytes_max` bytes. The search stops at
+    /// index `at_most`.
     pub(crate) fn index_with_bytes_above(&self, bytes_max: usize, at_most: LogIndex) -> LogIndex {
         let mut bytes = self.bytes;
         let mut index = self.boundary.index;
@@ -255,8 +262,8 @@ impl raft::Storage for LogStore {
             let Some(entry) = self.entry(LogIndex(index)) else { break };
             bytes += (ENTRY_BYTES + entry.data.len()) as u64;
 
-            // The first entry is returned whatever its size. Otherwise an entry above the limit could never be sent or
-            // applied.
+            // Always return the first entry, whatever its size. Otherwise an entry larger than the limit could never be
+            // sent or applied.
             if bytes > bytes_max && !found.is_empty() {
                 break;
             }
@@ -280,13 +287,14 @@ impl raft::Storage for LogStore {
         Ok(self.last().0)
     }
 
-    /// A snapshot is the mark of the newest confirmed checkpoint; the files go by a stream of their own.
+    /// Returns snapshot metadata for the newest confirmed checkpoint. The checkpoint's files are streamed separately.
     ///
-    /// Invariant: a replica is given a snapshot whose configuration has it. raft would throw away any other after all
-    /// files have been sent, and begin again.
+    /// Invariant: a replica is only sent a snapshot whose configuration includes that replica. Raft would discard any
+    /// other snapshot after all its files were sent, and start over.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let has_replica = |checkpoint: &Boundary| checkpoint.configuration.nodes.contains_key(&ReplicaId(to));
-        // The follower goes on with the log behind the snapshot, so a checkpoint below the boundary is of no use to it.
+        // The follower continues with the log entries after the snapshot, so a checkpoint older than the log's
+        // truncation point is useless to it.
         match &self.checkpoint {
             Some(checkpoint)
                 if checkpoint.index.0 >= request_index
@@ -296,7 +304,7 @@ impl raft::Storage for LogStore {
                 Ok(snapshot_to_raft(checkpoint))
             }
             _ => {
-                // raft asks again later. The flag makes a new checkpoint due meanwhile.
+                // Raft retries later. In the meantime, the flag triggers a new checkpoint.
                 point!(SnapshotNotYet);
                 self.snapshot_wanted.set(true);
                 Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

@@ -1,25 +1,28 @@
-//! Changes of the group's replicas, one entry after the other, until they are those of the shard's plan.
+//! Raft membership changes, made one entry at a time until the group's replicas match the shard's plan.
 //!
-//! The meta shard's *plan* says which replicas the shard is to have. The leader of the group compares it with the
-//! group's configuration, and takes the next step ([`next_step`]). Nothing else is remembered, so that a new leader
-//! goes on where the last one was, and a step that is taken twice does nothing the second time.
+//! The meta shard's *plan* lists the replicas that the shard should have. The group's leader compares it with the
+//! current configuration and takes the next step ([`next_step`]). No other state is kept, so a new leader resumes where
+//! the previous one stopped, and repeating a step has no effect.
 //!
-//! 1. *Add* each new replica as a learner. Its node creates it at this leader's request, and raft sends it a snapshot.
-//! 2. *Vote*: when the new replicas have caught up, the group enters a joint configuration, in which a majority of the
-//!    old voters and one of the new voters must agree.
-//! 3. *Leave* the joint configuration. A leader that is not one of the new voters hands the leadership over first: raft
-//!    would let it lead a group to which it does not belong. It waits a while for new voters that lag.
-//! 4. *Remove* each learner that the plan does not have.
+//! 1. *Add* each new replica as a learner. Its node creates it at the leader's request, and Raft sends it a snapshot.
+//! 2. *Vote*: once the new replicas have caught up, the group enters a joint configuration, which requires a quorum of
+//!    both the old and the new voters.
+//! 3. *Leave* the joint configuration. A leader that isn't one of the new voters transfers leadership first, because
+//!    raft-rs would let it keep leading a group that it no longer belongs to. Before doing so, it waits a while for
+//!    lagging new voters.
+//! 4. *Remove* each learner that isn't in the plan.
 //!
-//! Invariant: raft hears of a configuration when its entry is handed out as committed, before it hears that the entry
-//! is applied. It refuses to campaign and to take a second change only until then.
+//! Invariant: a configuration change is applied to Raft when its entry is returned as committed, before Raft is
+//! notified that the entry was applied. Raft only refuses to campaign or accept a second change until that
+//! notification.
 //!
-//! Invariant: the voters never change unless a majority of the new ones answers and has all that was committed a tick
-//! ago. A replica that is silent or lags counts for nothing, but does not stop the others.
+//! Invariant: the voters never change unless a quorum of the new voters is responsive and has everything that was
+//! committed a tick ago. An unresponsive or lagging replica doesn't count towards that quorum, but doesn't block the
+//! others.
 //!
-//! Invariant: a group does not shrink to two voters while its leader has a reason to doubt the state of either. Two
-//! voters can't outvote each other, and a new replica gets no state before a checkpoint is confirmed. A shrink to three
-//! goes on: it may be the step after which the right replicas are a majority.
+//! Invariant: a group doesn't shrink to two voters while its leader has reason to doubt the state of either. Two voters
+//! can't outvote each other, and a new replica gets no state until a checkpoint is confirmed. Shrinking to three is
+//! allowed, because it may be the step that gives the correct replicas a majority.
 
 use std::collections::BTreeSet;
 
@@ -36,54 +39,56 @@ use crate::{
     turn::{Context, message::PeerMessage},
 };
 
-/// The leader looks for the next step so often.
+/// Number of ticks between the leader's checks for the next membership change step.
 const STEP_TICKS: u64 = 2;
 
-/// A replica that has all that was committed so many ticks ago, or a little earlier, has caught up.
+/// A replica counts as caught up if it has everything that was committed this many ticks ago, or slightly earlier.
 const CAUGHT_UP_TICKS: u64 = 10;
 
-/// A leader that leaves the group waits at most so many ticks for new voters that lag.
+/// Maximum number of ticks that a leader leaving the group waits for lagging new voters.
 const LEAVE_WAIT_TICKS_MAX: u64 = 200;
 
-/// What a leader remembers between the steps of a plan.
+/// The state that a leader keeps between the steps of a membership change plan.
 #[derive(Debug, Default)]
 pub(super) struct PlanProgress {
     ticks: u64,
-    /// Commit indexes of this leader a while ago, the older one first. A replica that has the older one has caught up.
+    /// Two earlier samples of the leader's commit index, older first. A replica that has reached the older one counts
+    /// as caught up.
     commits: Option<[LogIndex; 2]>,
-    /// At a leader that leaves the group: the tick at which it began to wait, and its commit index a step ago.
+    /// For a leader that is leaving the group, the tick at which it started waiting for the new voters, and its commit
+    /// index at the previous step.
     leave_wait: Option<(u64, LogIndex)>,
 }
 
-/// The next thing to do for a plan.
+/// The next action that a leader must take to carry out a membership change plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NextStep {
-    /// The plan is carried out.
+    /// Nothing to do, because the plan is complete or there is no plan.
     Nothing,
-    /// Propose this step.
+    /// Propose this configuration change.
     Propose(ConfigurationStep),
-    /// Hand the leadership to one of these replicas first.
+    /// Transfer leadership to one of these replicas first.
     TransferLeadership(Vec<ReplicaId>),
-    /// Wait for these replicas to answer, or to catch up.
+    /// Wait for these replicas to become responsive or to catch up.
     Wait(Vec<ReplicaId>),
 }
 
-/// The next step from a configuration to the replicas of a plan, for the replica `leader`. `is_ready` says whether a
-/// replica answers and has caught up.
+/// Returns the next step that `leader` must take to get from `configuration` to the replicas in `plan`. `is_ready`
+/// returns whether a replica is responsive and caught up.
 pub(crate) fn next_step(
     configuration: &Configuration,
     plan: Option<&Plan>,
     leader: ReplicaId,
     is_ready: impl Fn(ReplicaId) -> bool,
 ) -> NextStep {
-    // A replica may be elected as a voter, and learn only afterwards that it has been demoted.
+    // A replica may be elected as a voter and only then find out that it was demoted.
     if !configuration.voters.contains(&leader) {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
         return if ready.is_empty() { NextStep::Wait(others) } else { NextStep::TransferLeadership(ready) };
     }
 
-    // A joint configuration must end before the next change, even if the plan has been replaced or is gone.
+    // A joint configuration must be left before the next change, even if the plan was replaced or removed.
     if configuration.is_joint() {
         return NextStep::Propose(ConfigurationStep::Leave);
     }
@@ -91,7 +96,8 @@ pub(crate) fn next_step(
     let Some(plan) = plan else { return NextStep::Nothing };
     let planned: BTreeSet<ReplicaId> = plan.replicas.iter().map(|place| place.replica).collect();
 
-    // A new replica joins as a learner. It counts for no majority then, so commits don't wait while it gets its state.
+    // A new replica joins as a learner. It doesn't count towards any quorum, so commits aren't delayed while it
+    // receives its state.
     if let Some(new) = plan.replicas.iter().find(|place| !configuration.nodes.contains_key(&place.replica)) {
         return NextStep::Propose(ConfigurationStep::Add(*new));
     }
@@ -99,9 +105,9 @@ pub(crate) fn next_step(
     let promote: Vec<_> = configuration.learners.iter().copied().filter(|learner| planned.contains(learner)).collect();
     let demote: Vec<_> = configuration.voters.iter().copied().filter(|voter| !planned.contains(voter)).collect();
     if promote.is_empty() && demote.is_empty() {
-        // The voters are those of the plan. Any learner that is left is a demoted voter, or belongs to a plan that was
-        // given up. A plan that changes nothing still needs an entry, since it is done only when the configuration has
-        // its number.
+        // The voters match the plan. Any remaining learner is a demoted voter or belongs to an abandoned plan. Even a
+        // plan that changes nothing needs an entry, because it is only complete once the configuration carries its
+        // number.
         let surplus = configuration.learners.first();
         return match surplus {
             Some(learner) => NextStep::Propose(ConfigurationStep::Remove(*learner)),
@@ -110,14 +116,15 @@ pub(crate) fn next_step(
         };
     }
 
-    // A lagging learner keeps its place and is waited for: as a voter it would hold commits up.
+    // Wait for a lagging learner instead of promoting it, because it would delay commits as a voter.
     let are_caught_up = promote.iter().all(|learner| is_ready(*learner));
     let ready = |group: &mut dyn Iterator<Item = &ReplicaId>| group.filter(|replica| is_ready(**replica)).count();
     let ready_then = ready(&mut planned.iter());
     let ready_now = ready(&mut configuration.voters.iter());
     let is_smaller = planned.len() < configuration.voters.len();
 
-    // The new voters need a working majority, and unless the group shrinks no fewer working replicas than it has now.
+    // The new voters need a working quorum and, unless the group is shrinking, at least as many working replicas as the
+    // current voters have.
     let keeps_quorum = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
     if !are_caught_up || !keeps_quorum {
         let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
@@ -127,8 +134,8 @@ pub(crate) fn next_step(
 }
 
 impl Consensus {
-    /// The node of a replica: as the group's configuration says, or else as the map does. A replica that lags does not
-    /// know yet who has joined its group, and must be able to vote for such a candidate and to follow it.
+    /// Returns the node that hosts `replica`, according to the group's configuration or, failing that, the shard map. A
+    /// lagging replica may not know about a new member yet, but must be able to vote for it and follow it.
     pub(super) fn place_of(&self, replica: ReplicaId, map: &CheckedMap) -> Option<NodeId> {
         self.node_of(replica).or_else(|| {
             let known = map.replicas_of(self.shard).find(|place| place.replica == replica)?;
@@ -137,20 +144,22 @@ impl Consensus {
         })
     }
 
-    /// Whether a node has, or may have, a replica of the group.
+    /// Returns whether `node` has a replica of this group, according to either the group's configuration or the shard
+    /// map.
     pub(crate) fn may_be_on(&self, node: NodeId, map: &CheckedMap) -> bool {
         self.replica_on(node).is_some() || map.replicas_of(self.shard).any(|place| place.node == node)
     }
 
-    /// The group's replicas, if the meta shard must hear of them.
+    /// Returns the group's configuration if it needs to be reported to the meta shard.
     pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<Configuration> {
         self.needs_reporting(&self.configuration, map).then(|| self.configuration.clone())
     }
 
-    /// Whether the row in the map differs from a configuration, or the plan is carried out with it.
+    /// Returns whether this leader must report `configuration` to the meta shard, because it differs from the shard map
+    /// or completes the shard's plan.
     fn needs_reporting(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
         let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
-        // The map shows no joint configuration. And a plan that is older than the group's comes from an outdated map.
+        // The shard map never records a joint configuration, and a plan older than the group's comes from a stale map.
         if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
             return false;
         }
@@ -163,16 +172,16 @@ impl Consensus {
         is_done || !map.row(self.shard).is_some_and(|row| is_of(&row.replicas))
     }
 
-    /// Gives raft the changes of the configuration among entries that it has handed out.
+    /// Applies to Raft any configuration changes among the committed entries that it returned.
     pub(super) fn apply_conf_changes(&mut self, entries: &[eraftpb::Entry]) {
         for entry in entries.iter().filter(|entry| entry.entry_type != eraftpb::EntryType::EntryNormal) {
             let entry = entry_from_raft(entry);
-            // The state finds the same fault when it applies the entry, and takes the replica out of service.
+            // The state machine hits the same error when it applies the entry, and takes the replica out of service.
             let Some(change) = change_of(&entry.context, entry.kind) else { continue };
             let Ok(next) = self.configuration.after(&change) else { continue };
 
-            // raft's configuration has no nodes and no plan, so this replica keeps its own beside it. If the two
-            // differed, raft and the rounds of reads would count different majorities.
+            // Raft's configuration has no node ids or plan number, so the replica keeps its own copy. If the two
+            // differed, Raft and the ReadIndex rounds would use different quorums.
             let told = self.raft.apply_conf_change(&change_to_raft(&change.step, &self.configuration));
             let told = told.map_err(|error| error.to_string());
             assert!(
@@ -185,8 +194,9 @@ impl Consensus {
         }
     }
 
-    /// Each tick at the leader: the next step towards the plan, and requests to nodes that are to have a replica.
-    /// `doubts` says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
+    /// Takes the next step of the shard's membership change plan, and requests that nodes create missing replicas.
+    /// Called on every tick, but only acts on the leader. `doubts` returns whether a voter's state may be wrong.
+    /// Returns whether the step is blocked until that doubt is resolved.
     pub(crate) fn advance_plan(
         &mut self,
         has_state: bool,
@@ -201,12 +211,13 @@ impl Consensus {
             self.plan_progress.commits = None;
         }
 
-        // Until a leader has committed an entry of its term, a change of an earlier leader may still be undecided.
+        // Until a leader has committed an entry of its own term, an earlier leader's change may still be undecided.
         if !self.leads() || !has_state || self.is_transferring_leadership() || !self.has_committed_in_term() {
             return false;
         }
 
-        // Even without a plan, a leader must end a joint configuration, and must hand over if it has lost its vote.
+        // Even without a plan, a leader must leave a joint configuration, and must transfer leadership if it is no
+        // longer a voter.
         let plan = cx.map.map().members.plans.get(&self.shard);
         if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
             return false;
@@ -216,14 +227,14 @@ impl Consensus {
         }
         self.request_replicas(cx);
 
-        // Under steady writes no follower ever has the newest commit index. So followers are measured against an older
+        // Under constant writes no follower ever has the latest commit index, so compare followers against an older
         // one.
         let commit = self.commit();
         let [before, later] = *self.plan_progress.commits.get_or_insert([commit; 2]);
         if self.plan_progress.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
             self.plan_progress.commits = Some([later, commit]);
         }
-        // A plan that the group has left behind is one of an old map.
+        // A plan older than the group's configuration comes from a stale shard map.
         let plan = plan.filter(|plan| plan.number >= self.configuration.plan);
         let is_ready = |replica: ReplicaId| {
             replica == self.id || self.is_recently_active(replica) && self.matched(replica) >= Some(before)
@@ -231,7 +242,7 @@ impl Consensus {
         let voters = &self.configuration.voters;
 
         match next_step(&self.configuration, plan, self.id, is_ready) {
-            // Neither of two voters can outvote the other, so a wrong state among one or two would stay for good.
+            // With one or two voters, neither can outvote the other, so a wrong state would become permanent.
             NextStep::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
                     && voters.len() + promote.len() - demote.len() <= 2
@@ -239,7 +250,7 @@ impl Consensus {
             {
                 return true;
             }
-            // Raft allows one change at a time. A step that has to wait is found again by a later call.
+            // Raft allows only one change at a time. A step that has to wait is computed again by a later call.
             NextStep::Propose(step) if !self.raft.raft.has_pending_conf() => {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
@@ -250,8 +261,8 @@ impl Consensus {
                 }
                 point!(LeaderTransferToLeaveGroup);
 
-                // A voter on a fit node is preferred. The choice rotates, so that one that declines is not asked for
-                // ever.
+                // Prefer a voter on an eligible node. Rotate the choice, so that a voter that declines isn't retried
+                // forever.
                 if ready.iter().any(|replica| !self.is_on_ineligible_node(*replica, cx)) {
                     ready.retain(|replica| !self.is_on_ineligible_node(*replica, cx));
                 }
@@ -263,36 +274,37 @@ impl Consensus {
         false
     }
 
-    /// Whether a leader that leaves the group stays for one more step, because a new voter lacks entries that were
-    /// committed a step ago.
+    /// Returns whether a leader that is leaving the group should stay for another step, because a new voter is missing
+    /// entries that were committed at the previous step.
     ///
-    /// A learner gets its vote while it may still lag by a second. Only this leader keeps entries and files for it. The
-    /// next one may have neither, and would send the whole shard again.
+    /// A learner may still lag by a second when it is promoted. Only the current leader retains entries and files for
+    /// it. The next leader may have neither, and would have to resend the whole shard.
     fn waits_for_new_voters(&mut self) -> bool {
         let now = self.plan_progress.ticks;
         let commit = self.commit();
         let (since, goal) = self.plan_progress.leave_wait.unwrap_or((now, commit));
         self.plan_progress.leave_wait = Some((since, commit));
 
-        // Only voters that have just got their vote are waited for. The wait has a bound, since one of them may never
-        // catch up.
+        // Only wait for newly promoted voters. The wait is bounded, because one of them may never catch up.
         let group = &self.configuration;
         let lags = |voter: &ReplicaId| !group.voters_outgoing.contains(voter) && self.matched(*voter) < Some(goal);
         group.is_joint() && now - since < LEAVE_WAIT_TICKS_MAX && group.voters.iter().any(lags)
     }
 
-    /// Whether this leader fills a learner that answers. Another leader has other files, and would start over.
+    /// Returns whether this leader is catching up a responsive learner. A different leader would have different
+    /// checkpoint files and would have to start over.
     pub(super) fn is_catching_up_learner(&self) -> bool {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         self.configuration.learners.iter().any(|learner| self.followers.has_recent_contact(*learner, election_ticks))
     }
 
-    /// Whether a replica votes, and no change of the voters is under way.
+    /// Returns whether `replica` is a voter and the group isn't in a joint configuration.
     pub(crate) fn is_settled_voter(&self, replica: ReplicaId) -> bool {
         self.is_voter(replica) && !self.configuration.is_joint()
     }
 
-    /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.
+    /// Proposes a configuration change. If another change is pending, Raft replaces this one with an empty entry, and
+    /// it is proposed again later.
     fn propose_change(&mut self, change: &ConfigurationChange) {
         assert!(self.has_committed_in_term(), "a leader knows the committed configuration before it changes it");
         assert!(change.plan >= self.configuration.plan, "a group never goes back to an older plan");
@@ -300,8 +312,8 @@ impl Consensus {
             self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
     }
 
-    /// Tells nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may
-    /// have stopped before it had synced that there is such a replica.
+    /// Requests that nodes create the group's replicas that have no entries and haven't responded recently. A replica
+    /// that responded earlier may be gone again, if its node stopped before syncing the record of its creation.
     fn request_replicas(&self, cx: &mut Context<'_>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
@@ -317,25 +329,25 @@ impl Consensus {
     }
 }
 
-/// The change that an entry states; `None` if it states none.
+/// Decodes the configuration change from a log entry's context, or returns `None` if the entry has no valid change.
 pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<ConfigurationChange> {
     let is_change = kind == EntryKind::ConfigurationV2;
     is_change.then(|| ConfigurationChange::decode(context.clone()).ok()).flatten()
 }
 
-/// The index of the last change but one in a log. It is committed: a leader proposes a change only after it has applied
-/// those before it.
+/// Returns the index of the second-to-last configuration change in `entries`. That change is known to be committed,
+/// because a leader only proposes a change after applying the previous ones.
 ///
-/// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and
-/// only the last one has their commit index. A majority of the voters of two changes ago need not share a replica with
-/// one of the present voters, so both could elect a leader.
+/// A restarting replica needs this even if its commit index was lost, which can happen because a large batch of entries
+/// spans several WAL blocks and only the last block has the commit index. A quorum of the voters from two changes ago
+/// need not overlap with a quorum of the current voters, so each could elect a leader.
 pub(super) fn committed_change(entries: &[LogEntry]) -> Option<LogIndex> {
     let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
     changes.rev().nth(1).map(|entry| entry.index)
 }
 
-/// A step in raft's type. Joint configurations are left by an entry of their own: raft's automatic way can be lost with
-/// a leader.
+/// Converts a configuration step to a raft-rs `ConfChangeV2`. Joint configurations are left with an explicit entry,
+/// because the automatic transition in raft-rs can be lost on a leader change.
 pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) -> eraftpb::ConfChangeV2 {
     let single = |kind, replica: &ReplicaId| {
         let mut single = eraftpb::ConfChangeSingle::default();
@@ -354,8 +366,8 @@ pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) 
             promote.chain(demote).collect()
         }
         ConfigurationStep::Leave => Vec::new(),
-        // raft knows no change without replicas, except that it leaves a joint configuration. A voter that votes stays
-        // one.
+        // In Raft, an empty change means leaving the joint configuration. Adding an existing voter again serves as a
+        // no-op instead.
         ConfigurationStep::Note => {
             present.voters.first().map(|voter| single(eraftpb::ConfChangeType::AddNode, voter)).into_iter().collect()
         }
@@ -365,7 +377,7 @@ pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) 
     change
 }
 
-/// Whether raft's members are those of a configuration.
+/// Returns whether the raft-rs `state` has the same voters and learners as `configuration`.
 fn is_same(state: &eraftpb::ConfState, configuration: &Configuration) -> bool {
     let same = |told: &[u64], own: &[ReplicaId]| {
         told.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>() == own.iter().copied().collect()
@@ -401,7 +413,9 @@ mod tests {
         Plan { number: MapVersion(5), replicas, others: Vec::new() }
     }
 
-    /// Carries a plan out. All but `silent` answer at once; the leader is the lowest voter that answers.
+    /// Runs a membership change plan until no further step is possible, and returns the resulting configuration and the
+    /// steps taken. All replicas except `silent` are ready immediately, and the first responsive voter starts as the
+    /// leader.
     fn carry_out(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
         let mut steps = Vec::new();
         let mut leader = *configuration.voters.iter().find(|voter| !silent.contains(&voter.0)).unwrap();
@@ -450,10 +464,10 @@ mod tests {
 
     #[test]
     fn nothing_is_done_that_the_new_voters_could_not_bear() {
-        // Two of the three that are to vote are silent.
+        // Two of the three planned voters are unresponsive.
         let (after, _) = carry_out(configuration(&[1, 2, 3], &[]), &plan(&[1, 2, 4]), &[2, 4]);
         assert_eq!((after.voters, after.learners), (ids(&[1, 2, 3]), ids(&[4])));
-        // Five with two silent shrink to the three that are left.
+        // A group of five with two unresponsive replicas shrinks to the remaining three.
         let (after, _) = carry_out(configuration(&[1, 2, 3, 4, 5], &[]), &plan(&[1, 2, 3]), &[4, 5]);
         assert_eq!(after.voters, ids(&[1, 2, 3]));
     }
@@ -481,7 +495,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever steps are admitted, raft comes to the same members. `apply_conf_changes` relies on it.
+        /// Checks that raft-rs arrives at the same membership as `Configuration` for any sequence of valid steps.
+        /// `apply_conf_changes` relies on this.
         #[test]
         fn raft_comes_to_the_same_members(steps in prop::collection::vec(steps(), 1..30)) {
             let logger = slog::Logger::root(slog::Discard, slog::o!());

@@ -1,23 +1,22 @@
-//! The consensus of one shard's replicas: raft-rs, its log in memory, elections, and changes of the group.
+//! Consensus among a shard's replicas: raft-rs, the in-memory Raft log, elections and membership changes.
 //!
-//! [`Consensus`] owns the raft group. It knows nothing of the shard's state but whether there is a proven one, and
-//! hands out the committed entries up to [`Consensus::applicable_index`]. Outside of this module only a replica's status
-//! names a type of raft-rs: its role.
+//! [`Consensus`] owns the Raft group. All it knows about the shard's state is whether a verified one exists, and it
+//! exposes the committed entries up to [`Consensus::applicable_index`]. The only raft-rs type used outside this module
+//! is the role in a replica's status.
 //!
-//! This file opens the group, answers questions about it, and takes proposals. Six files drive it:
+//! This file opens the group, provides accessors and accepts proposals. Six submodules drive the group:
 //!
-//! - [`leadership`] gives raft ticks and messages, and reports changes of role.
-//! - [`campaigns`] begins elections that don't wait for a timeout.
-//! - [`leader_transfer`] gives the leadership to the replica that should have it.
-//! - [`stall`] ends a leadership in which nothing is committed.
-//! - [`ready`] writes, syncs and sends what raft has produced. **Start there**: it explains the order that safety
-//!   needs.
-//! - [`members`] changes the group's replicas.
+//! - [`leadership`] feeds ticks and messages to Raft, and reports role changes.
+//! - [`campaigns`] starts elections without waiting for a timeout.
+//! - [`leader_transfer`] transfers leadership to the replica that should have it.
+//! - [`stall`] makes a leader step down if it can't commit anything.
+//! - [`ready`] writes, syncs and sends Raft's output. **Start there**: it explains the ordering that safety depends on.
+//! - [`members`] performs membership changes.
 //!
-//! The other files are their parts. [`validate`] checks a message before raft sees it. [`election`] draws timeouts.
-//! [`promise`] holds elections back while the leader may have a read lease. [`heartbeats`] stands in for raft while a
-//! replica has nothing else to do. [`catch_up`] and [`followers`] keep what operators want to know.
-//! [`append_order`] chooses the connection of an append.
+//! The remaining submodules are helpers. [`validate`] checks messages before they reach Raft. [`election`] generates
+//! randomized timeouts. [`promise`] blocks elections while the leader may hold a read lease. [`heartbeats`] stands in
+//! for Raft while a replica is idle. [`catch_up`] and [`followers`] track status for operators. [`append_order`]
+//! chooses the connection for each append.
 
 mod append_order;
 mod campaigns;
@@ -63,27 +62,28 @@ use crate::{
     turn::settings::Settings,
 };
 
-/// Appends are cut at this size, in bytes.
+/// Maximum size of the entries in one append message, in bytes.
 const APPEND_BYTES_MAX: u64 = 1024 * 1024;
-/// Appends under way to one follower.
+/// Maximum number of in-flight append messages per follower.
 const APPENDS_IN_FLIGHT_MAX: usize = 256;
-/// Bytes of committed entries in one Ready. Further ones come with the next.
+/// Maximum size in bytes of the committed entries in one `Ready`. The rest are returned in the next one.
 const READY_COMMITTED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// A replica's part in its raft group.
+/// A replica's Raft state: wraps its raft-rs node together with the election, leadership transfer and membership logic.
 pub(crate) struct Consensus {
     shard: ShardId,
     id: ReplicaId,
     configuration: Configuration,
     raft: RawNode<LogStore>,
     election: ElectionClock,
-    /// The Readies that wait for the disk.
+    /// The raft-rs `Ready` batches that are waiting for the WAL to be synced.
     pending_readies: PendingReadies,
-    /// A hard state that needs no sync of its own and goes with the next block.
+    /// A hard state that doesn't need its own fsync, and is written with the next WAL block.
     unwritten: Option<HardState>,
-    /// The last index that raft handed out as committed and persisted.
+    /// The highest index that Raft has reported as both committed and persisted.
     applicable_index: LogIndex,
-    /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
+    /// The snapshot that was passed to Raft, kept until Raft rejects it or the WAL block that records its installation
+    /// is synced.
     snapshot: Option<SteppedSnapshot>,
     leadership: Leadership,
     campaigns: Campaigns,
@@ -94,25 +94,26 @@ pub(crate) struct Consensus {
     bulk_followers: Vec<BulkFollower>,
     catch_up: CatchUp,
     plan_progress: PlanProgress,
-    /// The newest level that this build understands.
+    /// The newest feature level that this build supports.
     level: Level,
-    /// The replica neither votes nor acknowledges nor leads until the node is started again.
+    /// Whether the replica is out of service. If so, it doesn't vote, acknowledge entries or lead until the node
+    /// restarts.
     is_out_of_service: bool,
 }
 
-/// A replica can't begin: its log is not what it must be.
+/// Error returned when a replica can't be opened because its recovered Raft log is inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BadLog(pub(crate) String);
 
-/// raft holds as much uncommitted as it may, and took no proposal.
+/// Error returned when Raft drops a proposal because the size limit on uncommitted entries is reached.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TooMuchUncommitted;
 
 impl Consensus {
-    /// Begins from the recovered log and the newest readable checkpoint.
+    /// Opens a replica's Raft state from its recovered log and its newest readable checkpoint.
     ///
     /// # Errors
-    /// If the log has lost entries that it once held: nothing may be answered on its strength then.
+    /// Fails if the log has lost entries that it once had, in which case the replica must not serve anything from it.
     pub(crate) fn open(
         shard: ShardId,
         recovered: RecoveredShard,
@@ -125,14 +126,14 @@ impl Consensus {
         let is_new = entries.is_empty();
         let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
 
-        // The commit index is written behind the entries that it commits. So a shorter log has lost synced entries.
+        // The commit index is written after the entries that it covers, so a shorter log has lost synced entries.
         if hard_state.commit > last {
             return Err(BadLog(format!(
                 "shard {shard}: committed up to {} but logged only up to {last}",
                 hard_state.commit
             )));
         }
-        // Only synced entries are applied, so the same holds for a log that ends before the checkpoint.
+        // Only synced entries are applied, so a log that ends before the checkpoint has also lost synced entries.
         if let Some(checkpoint) = &checkpoint
             && checkpoint.index > last
         {
@@ -142,23 +143,24 @@ impl Consensus {
             )));
         }
 
-        // The block with the newer term's hard state may have been lost, and the one with that term's first entries
-        // not. No vote and no acknowledgement of that term was sent then.
+        // The WAL block with a new term's hard state may have been lost while the block with that term's first entries
+        // survived. In that case, no vote or acknowledgement was sent in that term.
         if last_term > hard_state.term {
             point!(TermFromEntries);
             hard_state.term = last_term;
             hard_state.vote = ReplicaId(0);
         }
 
-        // The replica starts from its checkpoint only if the log goes on from there, and no installed snapshot is
-        // newer. Otherwise the log's boundary gives the first index and the configuration.
+        // Start from the checkpoint only if the log continues from it and no installed snapshot is newer. Otherwise the
+        // log's truncation point provides the first index and the configuration.
         let installed = install.as_ref().map_or(LogIndex(0), |install| install.index);
         let start = match checkpoint {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
             _ => boundary.clone(),
         };
 
-        // The stored commit index may be old, since it needs no sync. The checkpoint and the log prove lower bounds.
+        // The stored commit index may be stale, since updating it needs no fsync. The checkpoint and the log provide
+        // lower bounds.
         let change = members::committed_change(&entries).unwrap_or_default();
         hard_state.commit = hard_state.commit.max(start.index).max(change);
         let configuration = start.configuration.clone();
@@ -221,17 +223,18 @@ impl Consensus {
         Term(self.raft.raft.term)
     }
 
-    /// The replica that got this one's vote in this term; 0 means none.
+    /// Returns the replica that this replica voted for in the current term, or id 0 if it hasn't voted.
     pub(crate) fn vote(&self) -> ReplicaId {
         ReplicaId(self.raft.raft.vote)
     }
 
-    /// The node of the leader, if the replica knows one.
+    /// Returns the node of the current leader, if known.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.node_of(ReplicaId(self.raft.raft.leader_id))
     }
 
-    /// Whether the replica leads, or has heard the leader lately. One that was removed from its group never does.
+    /// Returns whether this replica is the leader or was recently in contact with the leader. That is never the case
+    /// for a replica that was removed from its group.
     pub(crate) fn has_leader_contact(&self) -> bool {
         let raft = &self.raft.raft;
         raft.state == StateRole::Leader
@@ -246,7 +249,7 @@ impl Consensus {
         self.configuration.nodes.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica)
     }
 
-    /// The nodes of the group's other replicas, ascending by replica.
+    /// Returns the nodes of the group's other replicas, in ascending order of replica id.
     pub(crate) fn other_nodes(&self) -> Vec<NodeId> {
         let others = self.configuration.nodes.iter().filter(|(replica, _)| **replica != self.id);
         others.map(|(_, node)| *node).collect()
@@ -268,32 +271,32 @@ impl Consensus {
         LogIndex(self.raft.raft.raft_log.persisted)
     }
 
-    /// The last index that may be applied.
+    /// Returns the highest log index that may be applied, because it is both committed and persisted locally.
     pub(crate) fn applicable_index(&self) -> LogIndex {
         self.applicable_index
     }
 
-    /// Whether this leader has committed an entry of its own term. Before that it does not know what is committed.
+    /// Returns whether this leader has committed an entry of its own term. Until then, its commit index may be stale.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.raft.raft.commit_to_current_term()
     }
 
-    /// Whether this leader is handing its leadership over. It proposes nothing meanwhile.
+    /// Returns whether a leadership transfer is in progress. The leader proposes nothing during a transfer.
     pub(crate) fn is_transferring_leadership(&self) -> bool {
         self.has_successor() || self.raft.raft.lead_transferee.is_some()
     }
 
-    /// Whether the leader has heard a replica since it last checked that it has a majority.
+    /// Returns whether the leader has received a message from `replica` since its last quorum check.
     pub(crate) fn is_recently_active(&self, replica: ReplicaId) -> bool {
         self.raft.raft.prs().get(replica.0).is_some_and(|progress| progress.recent_active)
     }
 
-    /// The last index that a follower is known to have synced.
+    /// Returns the highest log index that `replica` is known to have synced.
     pub(crate) fn matched(&self, replica: ReplicaId) -> Option<LogIndex> {
         self.raft.raft.prs().get(replica.0).map(|progress| LogIndex(progress.matched))
     }
 
-    /// The log in memory.
+    /// Returns the in-memory Raft log.
     pub(crate) fn log(&self) -> &LogStore {
         self.raft.store()
     }
@@ -302,25 +305,27 @@ impl Consensus {
         self.raft.mut_store()
     }
 
-    /// The index of the newest checkpoint with which a majority agrees. Only such are given to other replicas.
+    /// Returns the log index of the newest checkpoint whose digest a quorum agrees on. Only such checkpoints are sent
+    /// to other replicas.
     pub(crate) fn confirmed_checkpoint(&self) -> Option<LogIndex> {
         self.raft.store().checkpoint().map(|checkpoint| checkpoint.index)
     }
 
-    /// An entry of the log in memory.
+    /// Returns the entry at `index` from the in-memory Raft log, if it is retained.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<LogEntry> {
         self.raft.store().entry(index).map(entry_from_raft)
     }
 
-    /// Whether the entry at an index has this term, as far as the log tells.
+    /// Returns whether the Raft log is known to have an entry with the given index and term.
     pub(crate) fn has_entry(&self, index: LogIndex, term: Term) -> bool {
         self.raft.raft.raft_log.match_term(index.0, term.0)
     }
 
-    /// Appends an entry with these commands at the leader and gives its index.
+    /// Proposes an entry with the encoded commands in `data`, and returns its log index. Must only be called on the
+    /// leader.
     ///
     /// # Errors
-    /// If too much is uncommitted already.
+    /// Fails if the size limit on uncommitted entries is reached.
     pub(crate) fn propose(&mut self, data: bytes::Bytes) -> Result<LogIndex, TooMuchUncommitted> {
         debug_assert!(
             self.leads() && !self.is_transferring_leadership(),
@@ -331,64 +336,67 @@ impl Consensus {
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         message.set_entries(vec![entry].into());
 
-        // raft does not say where it has appended a proposal. A leader always appends right behind its last entry.
+        // raft-rs doesn't return a proposal's index, but a leader always appends directly after its last entry.
         let index = self.last_index().next();
         self.raft.step(message).map_err(|_| TooMuchUncommitted)?;
         assert_eq!(self.last_index(), index, "a leader appends what is proposed");
         Ok(index)
     }
 
-    /// Sends followers the commit index by a heartbeat, before the next one is due.
+    /// Sends an immediate heartbeat to notify the followers of the commit index.
     pub(crate) fn broadcast_commit(&mut self) {
         self.raft.ping();
     }
 
-    /// A number that grows whenever [`Self::broadcast_commit`] would tell any follower something new.
+    /// Returns a counter that increases whenever [`Self::broadcast_commit`] would advance any follower's commit index.
     pub(crate) fn commit_broadcast_version(&self) -> u64 {
         let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
-        // A heartbeat tells a follower the commit index only as far as that follower has acknowledged the log.
+        // The commit index in a heartbeat is capped at what that follower has acknowledged.
         others
             .filter_map(|replica| self.matched(*replica))
             .fold(0, |sum, matched| sum.wrapping_add(matched.min(self.commit()).0))
     }
 
-    /// Tells raft whether a snapshot that it wanted sent has arrived.
+    /// Reports to Raft whether the snapshot that it requested for replica `to` was delivered.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
         let status = if is_complete { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raft.report_snapshot(to.0, status);
     }
 
-    /// Tells raft that a message to this replica did not arrive.
+    /// Reports to Raft that a message to replica `to` couldn't be delivered.
     pub(crate) fn report_unreachable(&mut self, to: ReplicaId) {
         if !self.is_out_of_service {
             self.raft.report_unreachable(to.0);
         }
     }
 
-    /// From now on the replica takes no part in its group; what waits for the disk is forgotten.
+    /// Stops the replica from taking part in its Raft group, and discards any work that was waiting for the WAL.
     pub(crate) fn take_out_of_service(&mut self) {
         self.is_out_of_service = true;
         self.snapshot = None;
         self.pending_readies.clear();
     }
 
-    /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.
+    /// Returns whether there is no Raft work to do: no `Ready` is pending, and the role, term and leader are unchanged
+    /// since they were last reported.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.is_role_reported() && !self.raft.has_ready()
     }
 
-    /// Whether a replica is in the group and can be handed the leadership.
+    /// Returns whether `replica` is a voter in the group, and can therefore be the target of a leadership transfer.
     pub(crate) fn is_voter(&self, replica: ReplicaId) -> bool {
         self.configuration.voters.contains(&replica)
     }
 
-    /// Promises to help to elect nobody before this time of the steady clock.
+    /// Promises not to help elect a new leader before `until` on the steady clock, which backs the current leader's
+    /// read lease.
     pub(crate) fn promise(&mut self, until: Time) {
         self.promise.extend_to(until);
     }
 
-    /// Whether the voters' promises protect this leader from an election.
+    /// Returns whether this leader can rely on the voters' promises not to elect another leader, which is the case
+    /// unless it started a leadership transfer in this term.
     pub(crate) fn may_trust_promises(&self) -> bool {
         let has_given_up = self.promise.has_revoked_leases(self.term());
         assert!(
@@ -398,17 +406,19 @@ impl Consensus {
         !has_given_up
     }
 
-    /// Whether the replica has applied all that was committed when it came back, and an election timeout ago.
+    /// Returns whether the replica has applied everything that was committed when it rejoined, and everything that was
+    /// committed an election timeout ago.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.catch_up.has_caught_up(self.raft.raft.election_timeout() as u64)
     }
 
-    /// Whether the replica must probe its leader to learn whether it has caught up.
+    /// Returns whether the replica must send its leader a ReadIndex request to find out if it has caught up.
     pub(crate) fn needs_current_index(&self) -> bool {
         self.catch_up.needs_current_index()
     }
 
-    /// At the leader, the other replicas of the group, ascending.
+    /// Returns the status of the group's other replicas, in ascending order of replica id. The result is empty unless
+    /// this replica is the leader.
     pub(crate) fn follower_statuses(&self) -> Vec<FollowerStatus> {
         if !self.leads() {
             return Vec::new();
@@ -431,7 +441,7 @@ fn raft_config(replica: ReplicaId, applied: LogIndex, settings: &Settings) -> ra
         pre_vote: true,
         min_election_tick: election_tick,
         max_election_tick: election::ELECTION_TICKS_MAX,
-        // The commit index rides on the next append or heartbeat: half the messages.
+        // Piggyback the commit index on the next append or heartbeat, which halves the number of messages.
         skip_bcast_commit: true,
         max_uncommitted_size: settings.uncommitted_bytes_max as u64,
         max_committed_size_per_ready: READY_COMMITTED_BYTES_MAX,

@@ -1,15 +1,16 @@
-//! The promise on which read leases stand: a replica that has recognised its leader helps to elect no other for a
+//! The promise that read leases rely on: after confirming its leader, a replica doesn't help elect another leader for a
 //! while.
 //!
-//! A replica helps to elect a leader in two ways: it grants a vote, or it becomes a candidate and votes for itself.
-//! While a promise binds it, it hears no request for a vote and no answer to a pre-vote of its own, and it does not
-//! campaign. raft's own rule, which ignores requests for votes soon after a heartbeat, is not enough: it counts ticks,
-//! it ends with a restart, and a round of reads is no heartbeat.
+//! A replica can help elect a leader in two ways: by granting a vote, or by becoming a candidate and voting for itself.
+//! While bound by a promise, it drops vote requests and responses to its own pre-votes, and doesn't campaign. Raft's
+//! own rule of ignoring vote requests shortly after a heartbeat isn't sufficient, because it counts ticks rather than
+//! time, doesn't survive a restart, and doesn't treat a ReadIndex round as a heartbeat.
 //!
-//! Invariant: a start is bound as if it had just promised. The promises of the last start are on no disk.
+//! Invariant: a replica starts up bound as if it had just made a promise, because promises aren't persisted.
 //!
-//! Invariant: a hand-over ends the leader's leases for the rest of its term. So the election that it starts need not
-//! wait for promises. A hand-over that was given up counts too, because its MsgTimeoutNow may still be under way.
+//! Invariant: a leadership transfer revokes the leader's leases for the rest of its term, so the resulting election
+//! doesn't have to wait for promises to expire. This includes an aborted transfer, because its `MsgTimeoutNow` may
+//! still be in flight.
 
 use crate::{
     model::types::{Term, Time},
@@ -19,45 +20,48 @@ use crate::{
     },
 };
 
-/// The part of a replica in read leases.
+/// A replica's read lease state: its promise not to help elect another leader, and whether it revoked its own leases.
 #[derive(Debug)]
 pub(super) struct Promise {
-    /// The end of the last promise, on the node's steady clock.
+    /// When the latest promise expires, on the node's steady clock.
     until: Time,
-    /// The last term in which this replica began to hand its leadership over.
+    /// The last term in which this replica started a leadership transfer, which revokes its leases for that term.
     transfer_term: Option<Term>,
 }
 
 impl Promise {
-    /// The steady clock begins at zero with each start of the node.
+    /// Creates the state for a replica at startup, bound as if it had just made a promise. This relies on the steady
+    /// clock starting at zero whenever the node starts.
     pub(super) fn at_start(settings: &Settings) -> Self {
         Self { until: Time(settings.promise_micros()), transfer_term: None }
     }
 
-    /// Promises to help to elect nobody before this time of the steady clock.
+    /// Extends the promise not to help elect a new leader to at least `until` on the steady clock.
     pub(super) fn extend_to(&mut self, until: Time) {
         self.until = self.until.max(until);
     }
 
-    /// Whether the promise binds the replica at this time of the steady clock.
+    /// Returns whether the promise not to help elect a leader is still in effect at steady clock time `steady`.
     pub(super) fn binds(&self, steady: Time) -> bool {
         steady < self.until
     }
 
-    /// Whether the replica might break the promise if raft saw this message.
+    /// Returns whether `message` must be dropped because passing it to Raft could break the promise not to help elect a
+    /// leader.
     pub(super) fn forbids(&self, message: &RaftMessage, steady: Time) -> bool {
         let helps_to_elect = match message.kind {
-            // The leader itself has asked for the election of a hand-over, and has given up its leases before.
+            // In a leadership transfer, the leader itself requested the election and has already revoked its leases.
             RaftMessageKind::RequestVote => message.context != raft::CAMPAIGN_TRANSFER,
             RaftMessageKind::RequestPreVote => true,
-            // A majority of pre-votes would make this replica a candidate, which votes for itself.
+            // A quorum of pre-votes would make this replica a candidate, and a candidate votes for itself.
             RaftMessageKind::RequestPreVoteResponse => !message.reject,
             _ => false,
         };
         helps_to_elect && self.binds(steady)
     }
 
-    /// Ends this leader's leases for the rest of its term. Called before raft hears of a hand-over.
+    /// Revokes this leader's read leases for the rest of `term`. Must be called before Raft starts a leadership
+    /// transfer.
     pub(super) fn revoke_leases(&mut self, term: Term) {
         self.transfer_term = Some(term);
     }
