@@ -17,8 +17,8 @@
 //! notification.
 //!
 //! Invariant: the voters never change unless a quorum of the new voters is responsive and has everything that was
-//! committed a tick ago. An unresponsive or lagging replica doesn't count towards that quorum, but doesn't block the
-//! others.
+//! committed a short while ago (see `CAUGHT_UP_TICKS`). An unresponsive or lagging replica doesn't count towards that
+//! quorum, but doesn't block the others.
 //!
 //! Invariant: a group doesn't shrink to two voters while its leader has reason to doubt the state of either. Two voters
 //! can't outvote each other, and a new replica gets no state until a checkpoint is confirmed. Shrinking to three is
