@@ -1,27 +1,27 @@
-//! The server around kv-core: threads, sockets and files. All decisions are made in kv-core.
+//! The I/O layer around kv-core: threads, sockets and files. All decisions are made in kv-core.
 //!
-//! [`Server`] is one node of a cluster. The binary runs a [`Host`] with one or more (`serve`), or a cluster (`playground`); tests
-//! use [`testing::TestCluster`]. Everything that happens to a node goes through one queue (`shared::inbox`) to the core, one
-//! turn at a time, and the event loop (`node::event_loop`) carries out what the core returns. Nothing here is global to
-//! the process except the logger and [`Server::log_lines_lost`]: metrics, links and the decision to stop belong to a
-//! node.
+//! A [`Server`] is one node of a cluster. The binary runs either a [`Host`] with one or more nodes (`serve`) or a whole
+//! cluster (`playground`), and tests use [`testing::TestCluster`]. Every input to a node passes through one queue
+//! (`shared::inbox`) to the core, one turn at a time, and the event loop (`node::event_loop`) executes the outputs that
+//! the core returns. The only process-wide state is the logger and [`Server::log_lines_lost`]. Metrics, links and the
+//! stop signal all belong to an individual node.
 //!
-//! Each folder imports only those before it:
+//! Each module only imports those listed before it:
 //!
-//! * `support`: the clock, the decision to stop, injected faults.
-//! * `convert`: wire messages to core types and back.
-//! * `telemetry`: status, metrics, audit log.
-//! * [`disk`]: real files behind kv-core's traits.
+//! * `support`: the clock, the stop signal and fault injection.
+//! * `convert`: conversion between wire messages and core types.
+//! * `telemetry`: status, metrics and the audit log.
+//! * [`disk`]: real files that implement kv-core's disk traits.
 //! * `net`: connections, their limits, and [`tls`].
-//! * `config`: settings, and the memory budget that follows from them.
-//! * `shared`: the state that the tasks and threads of a node share, and the inbox.
-//! * `access`: which caller may do what.
-//! * `admin`: changes of members and users, and [`recovery`].
-//! * `peers`: the messages between nodes.
-//! * `api`: gRPC and HTTP.
+//! * `config`: settings, and the memory budget derived from them.
+//! * `shared`: the inbox, and other state shared by a node's tasks and threads.
+//! * `access`: authorization of callers.
+//! * `admin`: membership and user changes, and [`recovery`].
+//! * `peers`: messaging between nodes.
+//! * `api`: the gRPC and HTTP APIs.
 //! * `node`: the event loop, the threads, and [`Server`].
 //! * `sockets`: the socket server, which is a client of the nodes.
-//! * [`testing`]: a cluster in one process.
+//! * [`testing`]: an in-process cluster.
 
 mod access;
 mod admin;
@@ -33,7 +33,7 @@ mod net;
 mod node;
 mod peers;
 mod shared;
-#[doc(hidden)] // For the program `kv-server`, and its tests.
+#[doc(hidden)] // Only for the `kv-server` binary and its tests.
 pub mod sockets;
 mod support;
 mod telemetry;

@@ -1,11 +1,11 @@
-//! Log segments as real files. They are filled with zeros when created, written in place, and synced with fdatasync.
+//! WAL segments as files on disk. Segments are zero-filled when created, written in place, and synced with fdatasync.
 //!
-//! A segment is created on a thread of its own ([`super::next_segment`]) under a name that ends in `.new`, and renamed
-//! when it is complete, so that a crash leaves no segment of a wrong length. Its blocks are allocated and written in
-//! advance, so later syncs have no metadata to write. That does not hold where the file system copies on write, as Btrfs
-//! does.
+//! A segment is created on a background thread ([`super::next_segment`]) under a name that ends in `.new`, and renamed
+//! once it is complete, so a crash never leaves a segment of the wrong length. Its blocks are allocated and written in
+//! advance, so later syncs don't have to write metadata. This does not hold on copy-on-write file systems such as
+//! Btrfs.
 //!
-//! A removed segment loses its name at once, but its blocks are freed on another thread ([`removal`]).
+//! A removed segment is unlinked immediately, but its blocks are freed on another thread ([`removal`]).
 
 use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt, path::PathBuf, time::Instant};
 
@@ -14,23 +14,23 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, copies, next_segment::NextSegment, read_ahead::ReadAhead, removal};
 
-/// The directory of a node's log.
+/// A node's write-ahead log (WAL), stored as segment files in one directory.
 #[derive(Debug)]
 pub struct RealLog {
     pub(super) directory: DataPath,
     pub(super) open: BTreeMap<SegmentNumber, File>,
     pub(super) next: NextSegment,
-    /// The segment that was last checked for hard links.
+    /// The segment that was most recently checked for other hard links.
     unshared: Option<SegmentNumber>,
     read_ahead: ReadAhead,
 }
 
 impl RealLog {
-    /// Opens the log in this directory, which is created if it does not exist. Remains of an interrupted creation are
-    /// removed.
+    /// Opens the WAL in `directory`, creating the directory if it does not exist. Removes any leftovers of an
+    /// interrupted segment creation.
     ///
     /// # Errors
-    /// If the directory can't be created or read.
+    /// Fails if the directory can't be created or read.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, DiskError> {
         Self::open_at(DataPath::from(directory))
     }
@@ -46,19 +46,20 @@ impl RealLog {
         Ok(log)
     }
 
-    /// Uses a directory as it is. One that does not exist has no segments.
+    /// Opens the WAL in `directory` without creating or removing anything. A missing directory is treated as a WAL with
+    /// no segments.
     pub(super) fn at(directory: impl Into<DataPath>) -> Self {
         let directory = directory.into();
         let next = NextSegment::new(directory.join("next.new"));
         Self { directory, open: BTreeMap::new(), next, unshared: None, read_ahead: ReadAhead::default() }
     }
 
-    /// Begins to read the pages that the next writes need.
+    /// Starts prefetching the pages that the next WAL writes will touch.
     pub(super) fn read_ahead(&mut self, now: Instant) {
         self.read_ahead.advance(&self.open, now);
     }
 
-    /// Gives a segment a name under which it is no part of the log, and which no other file has.
+    /// Removes a segment from the WAL without deleting it, by renaming it to an unused name that ends in `.old`.
     pub(super) fn set_aside(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
         self.open.remove(&segment);
         let path = self.path(segment);
@@ -70,7 +71,7 @@ impl RealLog {
         self.sync_directory()
     }
 
-    /// Replaces a segment by a copy if it has a hard link elsewhere.
+    /// Replaces a segment with a private copy if it has another hard link.
     pub(super) fn unshare(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
         self.unshared = Some(segment);
         let path = self.path(segment);
@@ -131,7 +132,7 @@ impl LogDisk for RealLog {
     }
 
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        // While the file is open, the removal of its name frees no block.
+        // Unlinking a file frees no blocks while the file is open.
         let file = self.open.remove(&segment);
         let path = self.path(segment);
         path.remove_file().map_err(|error| path.error("remove", &error))?;
@@ -171,7 +172,7 @@ fn segment_number(name: &str, suffix: &str) -> Option<SegmentNumber> {
     digits.parse().ok().map(SegmentNumber)
 }
 
-/// Whether this version or an earlier one gives a segment this name until it is complete.
+/// Checks whether `name` is a temporary name that this version or an earlier one uses for an incomplete segment.
 fn is_unfinished(name: &str) -> bool {
     name == "next.new" || [".new", ".back.new"].iter().any(|suffix| segment_number(name, suffix).is_some())
 }

@@ -1,12 +1,14 @@
 //! Implements kv-core's disk traits with real files, and manages the data directory.
 //!
-//! Every error names the path and the system's message.
+//! Every error message includes the path and the OS error.
 //!
-//! Invariant: a failed write or sync is never retried, since the contents of the disk are unknown after it. The caller
-//! stops the node. The only exception is a full disk: a checkpoint or the next segment of the log is removed as far as
-//! it was written, and created later. Before that, the write is repeated once with the space of removed files.
+//! Invariant: a failed write or sync is never retried, because the contents of the disk are unknown afterwards. The
+//! caller stops the node. The only exception is a full disk. In that case, the write is first retried once after
+//! reclaiming the space of removed files. If it still fails, the partially written checkpoint or next WAL segment is
+//! removed and created again later.
 //!
-//! Invariant: a failed system call says nothing about a file. Only the errors of [`is_absent`] mean that it is missing.
+//! Invariant: a failed system call says nothing about whether a file exists. Only the errors recognized by
+//! [`is_absent`] mean that it is missing.
 
 mod copies;
 mod data_path;
@@ -51,7 +53,8 @@ pub use self::{
     stored::{Engine, IndexStore},
 };
 
-/// Converts a system error, with what was attempted on which path.
+/// Converts an I/O error into a `DiskError` whose message names the attempted operation and the path, and adds advice
+/// where possible.
 fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
     let kind = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => DiskErrorKind::Full,
@@ -73,10 +76,10 @@ fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
     DiskError::new(kind, format!("could not {what} {}: {error}{hint}", shown_path(path)))
 }
 
-/// Returned for a failing device, with this number on every Unix.
+/// The error number for a device I/O failure, which is the same on every Unix.
 const EIO: i32 = 5;
 
-/// Whether the same request may succeed later: the system lacked disk space, memory or open files.
+/// Checks whether a retry may succeed later, because the system only ran out of disk space, memory or file descriptors.
 fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory) || is_too_many_open_files(error)
@@ -88,7 +91,7 @@ fn is_absent(error: &io::Error) -> bool {
         || error.raw_os_error() == Some(Errno::LOOP.raw_os_error())
 }
 
-/// Turns the error for a path that does not exist into `None`, and passes all other errors on.
+/// Converts a "path does not exist" error into `Ok(None)`, and propagates all other errors.
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if is_absent(&error) => Ok(None),
@@ -96,17 +99,18 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Whether the process or the system has too many open files.
+/// Checks whether an error means that the process or the system ran out of file descriptors.
 fn is_too_many_open_files(error: &io::Error) -> bool {
     [Errno::MFILE, Errno::NFILE].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Attempts to open a file while too many are open, and the pause between them: ten seconds in all. Without them an
-/// unreadable checkpoint would count as damaged, and a log that can't be opened would stop the node.
+/// Maximum number of retries when opening a file fails because too many are open. With `OPEN_RETRY_DELAY`, this totals
+/// ten seconds. Without retries, a checkpoint that can't be opened would be treated as corrupt, and a WAL segment that
+/// can't be opened would stop the node.
 const OPEN_ATTEMPTS_MAX: u32 = 100;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Makes a call that opens a file, and waits while too many are open.
+/// Runs `call`, which opens a file, and retries it with a delay while it fails because too many files are open.
 fn retry_open<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..OPEN_ATTEMPTS_MAX {
         match call() {
@@ -117,7 +121,7 @@ fn retry_open<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     call()
 }
 
-/// Size of all files below a directory; 0 if it does not exist.
+/// Returns the total size of all files under a directory, or 0 if the directory does not exist.
 fn bytes_below(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     let entries = match fs::read_dir(directory) {

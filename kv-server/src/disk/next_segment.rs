@@ -1,8 +1,8 @@
-//! Creates the next segment of the log in the background.
+//! Preallocates the next WAL segment in the background.
 //!
-//! The zeros of a segment must be on disk before it is used. If the log thread wrote them, all requests would have to
-//! wait. The file gets its final name when the log takes it; a file that is never taken is removed at the next start.
-//! The log decides when a segment is needed.
+//! A segment must be zero-filled on disk before it is used. Doing that on the WAL thread would stall all requests. The
+//! file gets its final name when the WAL takes it, and a file that is never taken is removed at the next start. The WAL
+//! decides when a new segment is needed.
 
 use std::{
     fmt,
@@ -21,14 +21,17 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 
 use super::{DataPath, Probe, removal::with_freed_space};
 
-/// Bytes that are usually written and synced at a time. A sync of the log in between waits for at most this much. (Four
-/// times as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
-/// gains nothing.)
+/// Number of bytes that are normally written and synced at a time when preallocating a segment. A concurrent WAL sync
+/// waits for at most this much data.
+///
+/// On a disk that writes 1 GiB per second, four times this size raises the p99.9 put latency by 3 to 5 ms. Pausing
+/// between chunks does not help.
 const CHUNK_BYTES: u64 = 256 * 1024;
-/// Shortest time between attempts while the disk is full, since each attempt uses the remaining space for a moment.
+/// Minimum delay between attempts to preallocate a segment while the disk is full, since each attempt briefly uses up
+/// the remaining space.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A file of zeros that will become a segment.
+/// Manages the zero-filled file that is preallocated to become the next WAL segment.
 #[derive(Debug)]
 pub(super) struct NextSegment {
     allocator: SegmentAllocator,
@@ -37,7 +40,7 @@ pub(super) struct NextSegment {
     state: State,
 }
 
-/// Makes the file, on any thread.
+/// Creates and zero-fills the file for the next WAL segment. Can run on any thread.
 #[derive(Clone)]
 struct SegmentAllocator {
     path: DataPath,
@@ -60,46 +63,48 @@ enum State {
     Failed { error: DiskError, at: Instant },
 }
 
-/// The log thread's news for the thread that makes the file.
+/// State through which the WAL thread cancels or paces the thread that preallocates the next segment.
 #[derive(Debug, Default)]
 struct AllocationControl {
     is_cancelled: AtomicBool,
-    /// The bytes that the log has written since the file was begun.
+    /// Number of bytes written to the WAL since preallocation started.
     log_bytes: AtomicU64,
 }
 
 impl AllocationControl {
-    /// Whether to sync a file that has so many bytes.
+    /// Returns whether to sync the file being preallocated, which is now `file_bytes` long.
     ///
-    /// The syncs of both threads take turns at the device. With a sync after each piece, a log with larger blocks would
-    /// fill its segment first, and all requests would wait. So the file skips syncs to grow twice as fast as the log.
+    /// The device serves the syncs of the WAL thread and the preallocation thread alternately. If every chunk were
+    /// synced, a WAL with larger blocks would fill its current segment before the next one is ready, and all requests
+    /// would stall. Syncs are therefore skipped as needed for the file to grow twice as fast as the WAL.
     fn should_sync(&self, file_bytes: u64) -> bool {
         file_bytes >= 2 * self.log_bytes.load(Relaxed)
     }
 }
 
 impl NextSegment {
-    /// No file yet. The next one will have this path.
+    /// Creates an idle preallocator that will write the next segment's file at `path`.
     pub(super) fn new(path: impl Into<DataPath>) -> Self {
         let allocator = SegmentAllocator { path: path.into(), create: Arc::new(DataPath::create_new) };
         Self { allocator, bytes: 0, retry_delay: RETRY_DELAY, state: State::None }
     }
 
-    /// Sets the way in which the empty file is created.
+    /// Overrides the function that creates the empty segment file.
     pub(super) fn create_with(&mut self, create: impl Fn(&DataPath) -> io::Result<File> + Send + Sync + 'static) {
         self.allocator.create = Arc::new(create);
     }
 
-    /// Path of the file until it becomes a segment.
+    /// Returns the temporary path that the file has until it becomes a segment.
     pub(super) fn path(&self) -> &DataPath {
         &self.allocator.path
     }
 
-    /// Starts to create a file of this length, unless that has been done. True once [`Self::take`] does not have to
-    /// wait.
+    /// Starts preallocating a segment file of `bytes` bytes, unless that is already in progress or done. Returns `true`
+    /// once [`Self::take`] no longer has to wait.
     ///
     /// # Errors
-    /// If it could not be created. If the disk was full, it is tried again after a pause. Other errors are final.
+    /// Fails if the file could not be created. If the disk was full, a later call retries after a delay. Other errors
+    /// are permanent.
     pub(super) fn prepare(&mut self, bytes: u64) -> Result<bool, DiskError> {
         if matches!(&self.state, State::Allocating { thread, .. } if thread.is_finished()) {
             self.join();
@@ -113,7 +118,7 @@ impl NextSegment {
             _ => {}
         }
 
-        // No usable file exists or is being made. One of another length is given up first.
+        // There is no usable file and none is being created. First discard any file of a different length.
         self.stop();
         self.bytes = bytes;
         let demand = Arc::<AllocationControl>::default();
@@ -121,23 +126,25 @@ impl NextSegment {
         let shared = Arc::clone(&demand);
         let thread =
             thread::Builder::new().name("log-next".to_owned()).spawn(move || allocator.allocate(bytes, &shared));
-        // Without a thread, the file is created when it is taken.
+        // If the thread can't be spawned, `take` creates the file synchronously.
         let Ok(thread) = thread else { return Ok(true) };
         self.state = State::Allocating { thread, demand };
         Ok(false)
     }
 
-    /// Notes a write of the log, with which a file that is being made must keep up.
+    /// Records a WAL write, so that a preallocation in progress can keep pace with the WAL.
     pub(super) fn record_log_write(&self, bytes: usize) {
         if let State::Allocating { demand, .. } = &self.state {
             demand.log_bytes.fetch_add(bytes as u64, Relaxed);
         }
     }
 
-    /// Returns the complete and synced file, which still has to be renamed.
+    /// Returns the zero-filled and synced segment file, waiting for it or creating it if necessary. The caller still
+    /// has to rename it.
     ///
     /// # Errors
-    /// `Full` if the disk is full; nothing is left of the file then. After any other error the caller must stop.
+    /// Returns `Full` if the disk is full, in which case the partial file is removed. After any other error, the caller
+    /// must stop.
     pub(super) fn take(&mut self, bytes: u64) -> Result<File, DiskError> {
         if bytes != self.bytes {
             self.stop();
@@ -146,14 +153,14 @@ impl NextSegment {
         match std::mem::replace(&mut self.state, State::None) {
             State::Ready(file) => Ok(file),
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
-            // The disk may have room by now, and the caller can't wait.
+            // The disk may have free space by now, and the caller can't wait for the retry delay.
             State::None | State::Allocating { .. } | State::Failed { .. } => {
                 self.allocator.allocate(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
             }
         }
     }
 
-    /// Waits for the thread, if it is running.
+    /// Waits for the preallocation thread, if one is running, and stores its result.
     fn join(&mut self) {
         if !matches!(self.state, State::Allocating { .. }) {
             return;
@@ -166,7 +173,7 @@ impl NextSegment {
         };
     }
 
-    /// Stops the thread early, waits for it, and removes its file.
+    /// Cancels the preallocation thread, waits for it to exit, and removes its file.
     fn stop(&mut self) {
         if let State::Allocating { demand, .. } = &self.state {
             demand.is_cancelled.store(true, Relaxed);
@@ -189,7 +196,7 @@ impl Drop for NextSegment {
 }
 
 impl SegmentAllocator {
-    /// Writes and syncs the zeros. An incomplete file is removed.
+    /// Creates the segment file, fills it with zeros and syncs it. On failure, the incomplete file is removed.
     fn allocate(&self, bytes: u64, demand: &AllocationControl) -> io::Result<File> {
         let file = (self.create)(&self.path)?;
         write_zeros(&file, bytes, demand).inspect_err(|_| self.remove(&file))?;
@@ -229,7 +236,7 @@ mod tests {
 
     const BYTES: u64 = CHUNK_BYTES + 512;
 
-    /// Takes the file and its name, as the log does. Returns its length.
+    /// Takes the preallocated file and frees its path, as the WAL does. Returns the file's length.
     fn taken(next: &mut NextSegment, bytes: u64) -> u64 {
         let file = next.take(bytes).unwrap();
         next.path().remove_file().unwrap();
@@ -251,7 +258,7 @@ mod tests {
         let mut bytes = fs::read(next.path().display_path()).unwrap();
         assert_eq!(bytes.len() as u64, BYTES);
         assert!(bytes.iter().all(|byte| *byte == 0));
-        // The mark shows whether the taken file is the one that was prepared.
+        // Write a marker to verify that `take` returns the file that was prepared.
         OpenOptions::new().write(true).open(next.path().display_path()).unwrap().write_all_at(b"mark", 512).unwrap();
         let file = next.take(BYTES).unwrap();
         assert_eq!(file.metadata().unwrap().len(), BYTES);
@@ -269,7 +276,7 @@ mod tests {
             next.prepare(512).unwrap();
             let State::Allocating { demand, .. } = &next.state else { panic!("{next:?}") };
 
-            // The log writes one block during each sync of the segment.
+            // Simulate the WAL writing one block during each sync of the new segment.
             let mut syncs = 0;
             for pieces in 1..=PIECES {
                 if demand.should_sync(pieces * CHUNK_BYTES) {

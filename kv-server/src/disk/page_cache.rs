@@ -1,4 +1,4 @@
-//! Reads that take only what the system's page cache has, and advice to that cache. Only Linux has them.
+//! Non-blocking reads from the OS page cache, and page cache hints. These are only available on Linux.
 
 use std::{fs::File, io, ops::Range};
 
@@ -8,30 +8,32 @@ use rustix::{
     io::{Errno, ReadWriteFlags, preadv2},
 };
 
-/// Fills the buffer if all its bytes are cached, and returns whether they were. If not, Linux begins to read them.
+/// Fills `buffer` from the page cache without blocking, and returns whether all bytes were cached. If they were not,
+/// Linux starts reading them in the background.
 ///
 /// # Errors
-/// `Unsupported` if the kernel, a sandbox or the file system has no such reads.
+/// Returns `Unsupported` if the kernel, a sandbox or the file system does not support non-blocking reads.
 #[cfg(target_os = "linux")]
 pub(super) fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
     match preadv2(file, &mut [io::IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT) {
         Ok(count) => Ok(count == buffer.len()),
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => Err(io::ErrorKind::Unsupported.into()),
-        // The read that waits will report a real failure.
+        // If this is a real I/O error, the subsequent blocking read reports it.
         Err(_) => Ok(false),
     }
 }
 
-/// Turns reading ahead off for this handle. A miss beside a cached page would otherwise look like a sequential read.
+/// Disables kernel read-ahead for this file handle. Otherwise a cache miss next to a cached page would be mistaken for
+/// a sequential read.
 #[cfg(target_os = "linux")]
 pub(super) fn expect_random_reads(file: &File) {
     let _only_advice = fadvise(file, 0, None, Advice::Random);
 }
 
-/// Begins to read these bytes into the cache.
+/// Asks the kernel to start loading a byte range of the file into the page cache.
 #[cfg(target_os = "linux")]
 pub(super) fn read_ahead(file: &File, bytes: Range<u64>) {
-    // No length would mean the rest of the file.
+    // Skip an empty range, since a length of zero would mean the rest of the file.
     if let Some(count) = std::num::NonZeroU64::new(bytes.end - bytes.start) {
         let _only_advice = fadvise(file, bytes.start, Some(count), Advice::WillNeed);
     }

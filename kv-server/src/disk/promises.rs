@@ -1,8 +1,9 @@
-//! Keeps the promises of read leases over a restart with other settings.
+//! Honours read lease promises across a restart with different settings. A promise is a voter's commitment not to help
+//! elect another leader for a while.
 //!
-//! The core holds its votes after a start for as long as it would promise itself. The last start may have promised for longer,
-//! if `--read-lease` was taken away or the election timeout was shortened. So an empty file names the length of the promises
-//! that a start makes, and a start with shorter ones first waits that long.
+//! After a start, the core withholds its votes for its own promise duration. But the previous run may have made longer
+//! promises, if `--read-lease` was removed or the election timeout was shortened since. Each run therefore records its
+//! promise duration in the name of an empty file, and a run with a shorter duration first waits for the recorded one.
 
 use std::{thread, time::Duration};
 
@@ -14,10 +15,12 @@ use rustix::fs::OFlags;
 
 use super::{DataPath, RealFiles};
 
-/// The file's name is this and a number of microseconds.
+/// Name prefix of the file that records the read lease promise duration. It is followed by the duration in
+/// microseconds.
 pub(super) const PREFIX: &str = "promises-";
 
-/// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
+/// Waits, if necessary, until the read lease promises of the previous run have expired. If the disk is too full to
+/// record this run's promise duration, read leases are disabled for this run.
 pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
     let wait = |time| {
         tracing::info!(?time, "waiting for the read leases of the previous run to expire");
@@ -33,7 +36,8 @@ pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings
     }
 }
 
-/// Calls `wait` if the last start has promised for longer than `promise_micros`, and then records the new length.
+/// Calls `wait` if the previous run's promise duration was longer than `promise_micros`, and then records the new
+/// duration.
 fn wait_for_previous_promises(
     directory: &DataPath,
     promise_micros: u64,
@@ -47,8 +51,8 @@ fn wait_for_previous_promises(
         wait(Duration::from_micros(longest));
     }
 
-    // The new length is synced before the node promises anything. The old files go last, so a crash in between only
-    // makes the next start wait again.
+    // Sync the new duration before the node makes any promise. Remove the old files last, so that a crash in between
+    // only makes the next start wait again.
     if promise_micros > 0 {
         let path = directory.join(format!("{PREFIX}{promise_micros}"));
         path.open(OFlags::WRONLY | OFlags::CREATE).map_err(|error| path.error("make", &error))?;

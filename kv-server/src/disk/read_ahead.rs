@@ -1,7 +1,8 @@
-//! Keeps the pages that the log writes next in the page cache.
+//! Prefetches the pages that the WAL will write next into the page cache.
 //!
-//! A block ends within a page. If that page is not cached, the kernel reads it before the write, and all puts wait.
-//! Spare segments are idle, so their pages are among the first to go. This module only gives advice, and writes nothing.
+//! A WAL block can end in the middle of a page. If that page is not cached, the kernel has to read it before the write,
+//! which stalls all puts. Spare segments are idle, so their pages are among the first to be evicted. This module only
+//! gives hints to the kernel and never writes anything.
 
 use std::{
     collections::BTreeMap,
@@ -14,24 +15,29 @@ use kv_core::disk::SegmentNumber;
 
 use super::page_cache;
 
-/// So many bytes beyond the end of the log are kept in the cache.
+/// Number of bytes past the tail of the WAL to keep in the page cache.
 const WINDOW_BYTES: u64 = 1024 * 1024;
-/// Bytes of one request. Linux cuts a request down to a limit of the device, which is seldom lower than this.
+/// Size of one read-ahead request, in bytes. Linux truncates requests to a per-device limit, which is rarely lower than
+/// this.
 const CHUNK_BYTES: u64 = 128 * 1024;
-/// Nothing is read after a longer block. To read all pages of such blocks costs more than to wait for their last one.
+/// Read-ahead is skipped after a WAL block larger than this. For such blocks, prefetching all pages costs more than
+/// waiting for the last one.
 const BLOCK_BYTES_MAX: u64 = WINDOW_BYTES / 2;
-/// The whole window is requested again after this time, since its pages may be evicted before a slow log reaches them.
+/// Interval at which the whole read-ahead window is requested again, since its pages may be evicted before a slowly
+/// growing WAL reaches them.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The end of the log, and how much beyond it was requested.
+/// Tracks the tail of the WAL and how far past it read-ahead was requested.
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
     segment: SegmentNumber,
     tail: u64,
     last_block_bytes: u64,
-    /// An offset in the segment. One beyond its end stands for the start of the next segment.
+    /// The offset in the current segment up to which read-ahead was requested. Offsets past the end of the segment
+    /// refer to the start of the next one.
     requested_until: u64,
-    /// `None` if nothing was requested since the log came to this segment.
+    /// When the whole window was last requested, or `None` if nothing was requested since the WAL moved to this
+    /// segment.
     renewed_at: Option<Instant>,
 }
 
@@ -44,7 +50,8 @@ impl ReadAhead {
         self.tail = offset + self.last_block_bytes;
     }
 
-    /// Begins to read the rest of the window, and does not wait for it. Most calls find nothing to do.
+    /// Requests read-ahead for the part of the window that was not requested yet, without blocking. Most calls have
+    /// nothing to do.
     pub(super) fn advance(&mut self, segments: &BTreeMap<SegmentNumber, File>, now: Instant) {
         if self.renewed_at.is_none_or(|at| now >= at + RENEWAL_INTERVAL) {
             self.renewed_at = Some(now);
@@ -81,7 +88,7 @@ mod tests {
     const SEGMENTS: [SegmentNumber; 2] = [SegmentNumber(1), SegmentNumber(2)];
     const BLOCK: [u8; 11 * 512] = [1; 11 * 512];
 
-    /// Whether this thread starts a read of the device during a call.
+    /// Returns whether this thread issues a read to the storage device while running `call`.
     fn reads_device(call: impl FnOnce()) -> bool {
         let count = || {
             let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
@@ -94,14 +101,15 @@ mod tests {
 
     fn evict(log: &mut RealLog) {
         for file in log.open.values() {
-            // Pages that are being read or written would stay.
+            // Finish all pending I/O first, because pages that are being read or written can't be evicted.
             std::os::unix::fs::FileExt::read_exact_at(file, &mut vec![0; SEGMENT_BYTES as usize], 0).unwrap();
             file.sync_all().unwrap();
             fadvise(file, 0, None, Advice::DontNeed).unwrap();
         }
     }
 
-    /// A log with one block, and no other page in the cache. `None` where a write needs no read anyway, as on tmpfs.
+    /// Creates a WAL with one written block and no other pages in the page cache. Returns `None` on file systems where
+    /// writes never trigger a read, such as tmpfs.
     fn cold_log(directory: &tempfile::TempDir) -> Option<RealLog> {
         let mut log = RealLog::open(directory.path()).unwrap();
         SEGMENTS.iter().for_each(|segment| log.create(*segment, SEGMENT_BYTES).unwrap());
@@ -109,10 +117,10 @@ mod tests {
         reads_device(|| log.write(SEGMENTS[0], 0, &BLOCK).unwrap()).then_some(log)
     }
 
-    /// Runs a check on new cold logs until it passes.
+    /// Runs `check` on fresh WALs with a cold page cache until it passes, and fails if every attempt fails.
     ///
-    /// A thread also reads the device to load its own code, and the system may evict any page. That disturbs a single
-    /// run, while a mistake of the log fails all.
+    /// A thread can also read from the device to page in its own code, and the system may evict any page. Such noise
+    /// affects a single attempt, whereas a bug in the WAL fails all of them.
     #[track_caller]
     fn check_cold_log(check: impl Fn(&mut RealLog) -> Result<(), String>) {
         const RUNS_MAX: usize = 5;

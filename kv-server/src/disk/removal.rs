@@ -1,10 +1,13 @@
-//! Frees the blocks of large files on a thread of its own, so that neither the log nor checkpoints wait.
+//! Frees the disk blocks of large deleted files on a background thread, so that neither the WAL nor checkpoints have to
+//! wait.
 //!
-//! That matters where the file system discards freed blocks at once: each MiB can take the device half a millisecond.
+//! This matters on file systems that discard freed blocks synchronously, where each MiB can take the device half a
+//! millisecond.
 //!
-//! A file loses its name at once, and keeps its blocks while it is open. After a crash the system frees them.
+//! A file is unlinked immediately, but keeps its blocks while it is open. After a crash, the OS frees them.
 //!
-//! Invariant: a file is only closed, never truncated. A program such as `cp` or `tar` may still be reading it.
+//! Invariant: a deleted file is only closed, never truncated, because a program such as `cp` or `tar` may still be
+//! reading it.
 
 use std::{
     collections::VecDeque,
@@ -17,17 +20,20 @@ use std::{
 use super::DataPath;
 use crate::support::{locks::lock, open_files::open_files_max};
 
-/// A smaller file is freed at once.
+/// Minimum size of a deleted file that is freed in the background. Smaller files are freed immediately.
 const LARGE_BYTES: u64 = 2 * 1024 * 1024;
-/// Files that wait to be freed, but at most a sixteenth of those that may be open. Callers free further ones themselves.
+/// Maximum number of deleted files queued for background freeing, further capped at a sixteenth of the open file limit.
+/// When the queue is full, callers free their files synchronously.
 const WAITING_FILES_MAX: u64 = 256;
-/// Callers do so too unless the disk has this much more free space than the waiting files hold.
+/// Background freeing is only used while the disk's free space exceeds the size of the queued files by at least this
+/// many bytes. Otherwise callers free their files synchronously.
 const FREE_BYTES_MIN: u64 = 1024 * 1024 * 1024;
 
-/// One for the process, since the logs and checkpoints of all its nodes may need each other's space.
+/// The process-wide queue of deleted files. It is shared because the WALs and checkpoints of all nodes in the process
+/// may need each other's disk space.
 static RECLAIMER: Reclaimer = Reclaimer::new();
 
-/// Removes a file, or a directory with all below it. It is no error if there is none.
+/// Removes a file, or a directory and all its contents. Succeeds if the path does not exist.
 pub(super) fn remove(path: &DataPath) -> io::Result<()> {
     let removed = path.lstat().and_then(|stat| {
         if !stat.kind.is_dir() {
@@ -42,7 +48,8 @@ pub(super) fn remove(path: &DataPath) -> io::Result<()> {
     }
 }
 
-/// Closes a handle of a removed file, which may be the last one.
+/// Closes a handle to a deleted file. Large files are closed in the background where possible, since closing the last
+/// handle frees the file's blocks.
 pub(super) fn free(file: impl Into<Arc<File>>) {
     let file = file.into();
     if file.metadata().is_ok_and(|metadata| metadata.len() >= LARGE_BYTES) {
@@ -51,7 +58,7 @@ pub(super) fn free(file: impl Into<Arc<File>>) {
     }
 }
 
-/// Makes a call. If it finds the disk full, makes it once more after all removed files are freed.
+/// Runs `call`. If it fails because the disk is full, frees all deleted files that are still queued and retries once.
 pub(super) fn with_freed_space(mut call: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     match call() {
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
@@ -62,11 +69,11 @@ pub(super) fn with_freed_space(mut call: impl FnMut() -> io::Result<()>) -> io::
     }
 }
 
-/// The files that have lost their names, but not yet their blocks.
+/// A queue of files that were unlinked but are still open, so their disk blocks are not freed yet.
 struct Reclaimer {
-    /// The first stays here while it is being freed.
+    /// The files waiting to be freed. The first entry stays in the queue while its file is being closed.
     waiting: Mutex<VecDeque<PendingFile>>,
-    /// Held by the thread that is freeing them.
+    /// Held by the thread that is currently freeing the queued files.
     freeing: Mutex<()>,
 }
 
@@ -89,7 +96,7 @@ impl Reclaimer {
             return drop(file);
         }
 
-        // A thread ends when it finds no file, so the first one needs a new thread.
+        // The background thread exits when the queue is empty, so the first file needs a new thread.
         let is_first = waiting.is_empty();
         waiting.push_back(PendingFile { file: Some(file), bytes });
         drop(waiting);
@@ -98,7 +105,7 @@ impl Reclaimer {
         }
     }
 
-    /// Returns when no file is left, also none that another thread has begun to free.
+    /// Frees all queued files, and also waits for any that another thread is currently freeing.
     fn free_all(&self) {
         let _freeing = lock(&self.freeing);
         let mut next = lock(&self.waiting).front_mut().and_then(|first| first.file.take());

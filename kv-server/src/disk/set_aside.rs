@@ -1,4 +1,5 @@
-//! Keeps files that a node must neither use nor delete, in the directory `set-aside`. Only an operator empties it.
+//! Moves files that a node must neither use nor delete into the `set-aside` directory. Only an operator empties that
+//! directory.
 
 use std::io;
 
@@ -6,13 +7,14 @@ use super::DataPath;
 
 pub(super) const SET_ASIDE: &str = "set-aside";
 
-/// Moves a file or a directory below `root` aside, under a name that nothing has. Returns its new path.
+/// Moves a file or directory under `root` into the `set-aside` directory, giving it an unused name. Returns its new
+/// path.
 pub(super) fn set_aside(root: &DataPath, path: &DataPath) -> io::Result<DataPath> {
     let below = path.relative().strip_prefix(root.relative()).map_err(io::Error::other)?;
     let parts: Vec<_> = below.iter().map(|part| part.to_string_lossy()).collect();
     let name = parts.join("_");
 
-    // No rename leaves its file system, so a log or checkpoints on another disk get a directory of their own.
+    // A rename can't cross file systems, so a WAL or checkpoints on another disk get their own `set-aside` directory.
     match move_into(path, &root.join(SET_ASIDE), &name) {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             move_into(path, &root.join(&*parts[0]).join(SET_ASIDE), &name)

@@ -1,7 +1,7 @@
 //! Opens connections to other nodes.
 //!
-//! With TLS all of them go to the port for peers, because a node's certificate has no rights at the port for clients.
-//! Without TLS, calls that are passed on go to the port for clients, where every version takes them.
+//! With TLS, all connections go to the peer port, because a node's certificate has no permissions on the client port.
+//! Without TLS, forwarded calls go to the client port, where every version accepts them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,24 +19,24 @@ use crate::{
     support::log_rate_limit::LogRateLimit,
 };
 
-/// Time limit to connect, once the name is resolved.
+/// Timeout for connecting to another node, not including name resolution.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a connection is probed.
+/// How often keepalive pings are sent on a connection to another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PingFrequency {
-    /// Often enough to notice a partition as soon as an election would.
+    /// Ping often enough to detect a network partition as quickly as an election timeout would.
     Frequent,
-    /// Seldom. For connections with long messages, behind which the answer to a ping may wait.
+    /// Ping rarely. Used for connections that carry large messages, which can delay the response to a ping.
     Rare,
 }
 
-/// Opens a node's connections, with its certificates if it has any.
+/// Opens a node's outgoing connections to other nodes, using its TLS certificates if it has any.
 pub(crate) struct Dialer {
     tls: Option<Arc<NodeTls>>,
-    /// Limits the log messages about failed TLS handshakes.
+    /// Rate limiter for log messages about failed TLS handshakes.
     failures: LogRateLimit,
-    /// The connections on which traced calls are passed on.
+    /// The connections used to forward traced calls, by destination node.
     #[cfg(feature = "traces")]
     pub(crate) for_traces: std::sync::Mutex<std::collections::BTreeMap<kv_core::types::NodeId, Channel>>,
 }
@@ -51,7 +51,8 @@ impl Dialer {
         }
     }
 
-    /// Connects to a node: at `peer` with TLS, or at `plain` without it.
+    /// Opens a gRPC channel to a node, at address `peer` with TLS or at address `plain` without it. Falls back to
+    /// plaintext if the TLS mode allows that and the node doesn't accept TLS.
     pub(crate) async fn connect(&self, peer: &str, plain: &str, pings: PingFrequency) -> Result<Channel, NotConnected> {
         if let Some(tls) = &self.tls {
             transport::resolve(peer).await?;
@@ -60,7 +61,7 @@ impl Dialer {
             let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
             match (timeout(CONNECT_TIMEOUT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
                 (Err(NotConnected::Plain | NotConnected::Closed), TlsMode::Accept) => {}
-                // Others log only that the peer is missing, or the first reason for it.
+                // Log this here, since callers only log that the peer is unreachable, or only the first reason why.
                 (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
                     let tries_plain = mode == TlsMode::Accept;
                     if let Some(unsaid) = self.failures.check() {
@@ -77,7 +78,8 @@ impl Dialer {
         transport::connect_plain(endpoint(plain, pings)?).await
     }
 
-    /// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
+    /// Opens a raw stream, without HTTP/2, to another node's peer port. A node with TLS never falls back to plaintext
+    /// here. The caller must apply a timeout.
     pub(crate) async fn connect_raw(&self, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
         let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_TIMEOUT);
         Ok(match &self.tls {
@@ -89,8 +91,8 @@ impl Dialer {
         })
     }
 
-    /// Connects to a member, to pass calls on. `peers` has its configured address for peers, then the one on the map.
-    /// With TLS it tries the last of these first.
+    /// Opens a gRPC channel to a cluster member, for forwarding calls. `peers` lists the member's configured peer
+    /// address, followed by its address in the shard map. With TLS, the last address is tried first.
     pub(crate) async fn connect_member(
         &self,
         mut peers: Vec<String>,

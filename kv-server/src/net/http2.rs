@@ -1,7 +1,7 @@
-//! HTTP/2 settings of the node's gRPC connections, as server and as client.
+//! HTTP/2 settings for the node's incoming and outgoing gRPC connections.
 //!
-//! The server's limits are set here, so that a new version of a library can't change them. As a client, the node keeps
-//! the protocol's frame size, and hyper's send buffer of 1 MiB for each stream, for which tonic has no setting.
+//! The server's limits are set explicitly, so that a library upgrade can't change them. Outgoing connections keep the
+//! protocol's default frame size and hyper's 1 MiB send buffer per stream, for which tonic has no setting.
 
 use std::time::Duration;
 
@@ -11,31 +11,37 @@ use tonic::transport::Endpoint;
 
 use super::port::Port;
 
-/// Calls that any connection may have open, and all that a peer has. A client's library delays calls beyond its streams.
+/// Number of concurrent calls that every connection is allowed, and the limit for peer connections. A client library
+/// queues any calls beyond the connection's stream limit.
 pub(crate) const CALLS_MIN: usize = 256;
-/// A client may have one streaming call for so many bytes of the port's memory, up to a limit.
+/// A client connection may have one concurrent streaming call per this many bytes of the port's memory limit, up to
+/// `STREAMING_CALLS_MAX`.
 const BYTES_PER_STREAMING_CALL: usize = 48 * 1024;
 const STREAMING_CALLS_MAX: usize = 1_024;
-/// Streams that were reset because of errors of the remote end. Beyond it the connection is closed (RUSTSEC-2024-0003).
+/// Maximum number of streams that may be reset because of the remote end's errors before the connection is closed
+/// (RUSTSEC-2024-0003).
 const ERROR_RESETS_MAX: usize = 1_024;
-/// Bytes of a call's headers. Beyond it the call is refused.
+/// Maximum total size of a call's headers, in bytes. Calls with larger headers are rejected.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
-/// Interval of keepalive pings.
+/// Interval between HTTP/2 keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A connection between nodes that does not answer a ping for this long is closed.
+/// Keepalive timeout for connections between nodes. A connection is closed if a ping is not acknowledged within this
+/// time.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for clients. A proxy answers no ping while its own client does not read.
+/// Keepalive timeout for client connections. It is long because a proxy doesn't acknowledge pings while its own client
+/// is not reading.
 const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Flow-control window of a stream.
+/// HTTP/2 flow-control window per stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Flow-control window of a connection.
+/// HTTP/2 flow-control window per connection, in bytes.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Most bytes of one HTTP/2 frame.
+/// Maximum size of an HTTP/2 frame, in bytes.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
-/// Bytes of a response that wait for the socket. Beyond it the stream's next message is not taken.
+/// Maximum number of response bytes per stream that are buffered for the socket. Above this, the stream's next message
+/// is not polled.
 const SEND_BUFFER_BYTES_MAX: usize = 400 * 1024;
 
-/// Sets the limits of a connection to a peer.
+/// Applies the HTTP/2 limits and keepalive settings to an outgoing peer connection.
 pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
     endpoint
         .tcp_nodelay(true)
@@ -48,17 +54,17 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
         .http2_adaptive_window(false)
 }
 
-/// The settings with which connections are served.
+/// A configured hyper HTTP/2 builder, used to serve accepted connections.
 pub(crate) type Server = Builder<TokioExecutor>;
 
-/// Streaming calls of one client's connection at a time, such as watches and subscriptions. Further ones wait while
-/// earlier ones finish, and are rejected otherwise. The connection has a quarter more streams, for single calls and for
-/// those that wait.
+/// Returns the maximum number of concurrent streaming calls, such as watches and subscriptions, per client connection.
+/// Additional calls wait as long as earlier ones keep finishing, and are rejected otherwise. The connection's HTTP/2
+/// stream limit is a quarter higher, to leave streams for single calls and for waiting calls.
 pub(crate) fn streaming_calls_max(memory_bytes: usize) -> usize {
     (memory_bytes / BYTES_PER_STREAMING_CALL).clamp(CALLS_MIN, STREAMING_CALLS_MAX)
 }
 
-/// A server with all limits set. The listener sets nodelay.
+/// Builds the HTTP/2 server for a port, with all limits set. `TCP_NODELAY` is set separately by the listener.
 pub(crate) fn server(port: Port, client_memory_bytes: usize) -> Server {
     let is_for_clients = port == Port::Clients;
     let streams_max = if is_for_clients { streaming_calls_max(client_memory_bytes) * 5 / 4 } else { CALLS_MIN };
@@ -67,7 +73,8 @@ pub(crate) fn server(port: Port, client_memory_bytes: usize) -> Server {
     server
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams_max as u32)
-        // Beyond it the connection is closed (CVE-2023-44487). The rate limit slows a client down long before.
+        // Above this limit, the connection is closed (CVE-2023-44487). The rate limiter throttles a client long before
+        // that.
         .max_pending_accept_reset_streams(streams_max)
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
@@ -78,7 +85,7 @@ pub(crate) fn server(port: Port, client_memory_bytes: usize) -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         .max_send_buf_size(SEND_BUFFER_BYTES_MAX)
-        // gRPC has no use for a date.
+        // gRPC does not use the `Date` header.
         .auto_date_header(false);
     server
 }

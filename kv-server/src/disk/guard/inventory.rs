@@ -1,4 +1,5 @@
-//! The list of the files that a node has written, or has found under its names at its start. Any other file is foreign.
+//! The inventory of a node's own files: those that it wrote, and those that matched its naming scheme at startup. Any
+//! other file is foreign.
 
 use std::{
     collections::BTreeMap,
@@ -15,26 +16,27 @@ use crate::{
     support::locks::lock,
 };
 
-/// The node's files below one directory. Clones share them.
+/// The set of files under one directory that belong to the node. Clones share the same set.
 #[derive(Clone)]
 pub(crate) struct Inventory {
     pub(in crate::disk) root: DataPath,
-    /// Never locked during a system call, because the event loop opens files too.
+    /// The node's files by relative path. The lock is never held during a system call, because the event loop also
+    /// opens files.
     files: Arc<Mutex<BTreeMap<String, OwnFile>>>,
 }
 
 #[derive(Clone)]
 pub(super) struct OwnFile {
-    /// The file as the node has left it.
+    /// The file's metadata as of the node's last modification.
     pub(super) stat: Stat,
-    /// The one handle that the writer and the key index share, while either holds it.
+    /// The file handle shared by the writer and the key index. It stays valid while either of them holds it.
     pub(super) handle: Weak<File>,
-    /// Present for a small file, which needs no handle then.
+    /// The contents of a small file, which can be restored from memory without a handle. `None` for large files.
     pub(super) content: Option<Bytes>,
 }
 
 impl OwnFile {
-    /// Checks whether `path` still leads to this file. A copy of a small file with the same content counts as the file.
+    /// Checks whether `path` still refers to this file. For a small file, a copy with identical contents also counts.
     pub(super) fn probe(&self, path: &DataPath) -> io::Result<Probe> {
         let Some(found) = if_present(path.stat())? else { return Ok(Probe::Absent) };
         let identity = self.identify(found)?;
@@ -54,8 +56,8 @@ impl OwnFile {
         }
     }
 
-    /// Returns whether `found` is this file or a foreign one. Some file systems renumber the inodes of closed files, so
-    /// a closed file is also recognized by its length and modification time.
+    /// Determines whether the metadata `found` belongs to this file or to a foreign one. Some file systems renumber the
+    /// inodes of closed files, so a closed file is also recognized by its length and modification time.
     pub(super) fn identify(&self, found: Stat) -> io::Result<Probe> {
         let is_same = found.id == self.stat.id
             || match self.handle.upgrade() {
@@ -65,7 +67,7 @@ impl OwnFile {
         Ok(if is_same { Probe::Own } else { Probe::Foreign })
     }
 
-    /// Returns the handle, unless the file is closed or no longer has its length.
+    /// Returns the open file handle, or `None` if the file is closed or no longer has the expected length.
     pub(super) fn intact_handle(&self) -> io::Result<Option<Arc<File>>> {
         let Some(file) = self.handle.upgrade() else { return Ok(None) };
         Ok((Stat::of(&file)?.bytes == self.stat.bytes).then_some(file))
@@ -81,8 +83,8 @@ impl Inventory {
         Self { root, files: Arc::default() }
     }
 
-    /// Takes the file at `path` as the node's, unless the node already has one of that name. The content of a small
-    /// file is kept in memory.
+    /// Adds the file at `path` to the inventory, unless that path is already listed. If `is_small` is set, the file's
+    /// contents are kept in memory.
     pub(in crate::disk) fn adopt(&self, path: &str, is_small: bool) -> io::Result<()> {
         if self.get(path).is_some() {
             return Ok(());
@@ -96,7 +98,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// The shared handle of a file. It reads the node's own file, whatever has its name by now.
+    /// Returns the shared handle of a file, opening it if necessary. The handle always reads the node's own file, even
+    /// if another file has since replaced it at `path`.
     pub(in crate::disk) fn open(&self, path: &str) -> io::Result<Arc<File>> {
         let own = self.get(path);
         if let Some(file) = own.as_ref().and_then(|own| own.handle.upgrade()) {
@@ -109,7 +112,8 @@ impl Inventory {
             return Err(io::Error::other("another program has replaced it"));
         }
 
-        // Meanwhile a merge may have given the name to a new file, or another thread may have opened this one.
+        // In the meantime, a compaction may have reused the path for a new file, or another thread may have opened this
+        // one.
         let mut files = lock(&self.files);
         let Some(now) = files.get_mut(path).filter(|now| now.stat.id == own.stat.id) else { return Ok(file) };
         let shared = now.handle.upgrade().unwrap_or_else(|| Arc::clone(&file));
@@ -129,23 +133,23 @@ impl Inventory {
         lock(&self.files).remove(path)
     }
 
-    /// Checks whether `path` leads to the node's file. If the node has no file of that name, the result is `Foreign`.
+    /// Checks whether `path` refers to the node's own file. Returns `Foreign` if the path is not in the inventory.
     pub(super) fn probe(&self, path: &str) -> io::Result<Probe> {
         self.get(path).map_or(Ok(Probe::Foreign), |own| own.probe(&self.root.join(path)))
     }
 
-    /// The paths of the files at or below a path.
+    /// Returns the paths of the node's files at or under `path`.
     pub(super) fn below(&self, path: &str) -> Vec<String> {
         let files = lock(&self.files);
         if path.is_empty() {
             return files.keys().cloned().collect();
         }
-        // `0` is the character after the slash.
+        // `0` is the next character after `/` in ASCII.
         let within = files.range(format!("{path}/")..format!("{path}0"));
         within.chain(files.get_key_value(path)).map(|(path, _)| path.clone()).collect()
     }
 
-    /// The names in a directory that are files of the node, or lead to some.
+    /// Returns the names of the entries in `directory` that are the node's files or that contain some of them.
     pub(super) fn names(&self, directory: &str) -> Vec<String> {
         let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
         let files = lock(&self.files);
@@ -155,7 +159,7 @@ impl Inventory {
         names.into_iter().map(str::to_owned).collect()
     }
 
-    /// So many paths from this one on.
+    /// Returns up to `count` file paths in sorted order, starting at `first`.
     pub(super) fn page(&self, first: String, count: usize) -> Vec<String> {
         lock(&self.files).range(first..).take(count).map(|(path, _)| path.clone()).collect()
     }

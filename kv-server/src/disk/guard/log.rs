@@ -1,7 +1,7 @@
-//! Guards the segments of the log. All of them are open, so a deleted one can always be written back.
+//! Guards the WAL segments against other programs. All segments are kept open, so a deleted one can always be restored.
 //!
-//! Invariant: a shortened segment that is in use is never filled up. It would then pass for a log that ends earlier, and
-//! a start would forget acknowledged writes in silence.
+//! Invariant: a truncated segment that is in use is never padded back to its full size. It would then look like a WAL
+//! that ends earlier, and the next start would silently lose acknowledged writes.
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc, time::Instant};
 
@@ -10,26 +10,28 @@ use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 use super::FileGuard;
 use crate::disk::{DataPath, Probe, RealLog, copies::Source, page_cache, removal};
 
-/// The start of a block has its number and checksum.
+/// Number of bytes sampled from the start of a WAL block to detect tampering. They include the block's number and
+/// checksum.
 const SAMPLE_BYTES: usize = 64;
 
-/// The log of a running node.
+/// A running node's WAL, protected against deletion or replacement of its segments by other programs.
 pub(crate) struct GuardedLog {
     log: RealLog,
     guard: Arc<FileGuard>,
     segments: BTreeMap<SegmentNumber, Segment>,
-    /// The highest segment that was written. Those above it are spares, whose content means nothing.
+    /// The highest-numbered segment that was written to. Segments above it are spares, whose contents are irrelevant.
     current: Option<SegmentNumber>,
 }
 
 struct Segment {
     bytes: u64,
-    /// Whether some of its content is gone.
+    /// Whether part of the segment's contents was truncated or overwritten by another program.
     is_corrupt: bool,
-    /// The start of its last write. An older copy that was written over the file has the same inode and length, but
-    /// lacks this.
+    /// The first bytes of the last write to the segment. They reveal an older copy that was written over the file,
+    /// which would have the same inode and length.
     sample: Option<Sample>,
-    /// The sample before that one, if its page was not cached at the last write. The sync checks it.
+    /// The previous sample, if it could not be verified before the last write because its page was not cached. It is
+    /// verified during the next sync.
     postponed: Option<Sample>,
 }
 
@@ -51,21 +53,24 @@ impl Segment {
         Self { bytes, is_corrupt: false, sample, postponed: None }
     }
 
-    /// Checks the sample of the last write, before a new write at `offset`. It does not wait for a page that has left
-    /// the cache: the kernel reads that one during the write and its sync.
+    /// Verifies the sample of the previous write before a new write at `offset`. If the sample's page is no longer
+    /// cached, verification is postponed rather than blocking: the kernel loads the page during the write and its
+    /// fsync.
     fn before_write(&mut self, file: &File, offset: u64) -> io::Result<()> {
-        // Only a start writes twice without a sync, and it may write over the postponed sample.
+        // Two writes without a sync in between only happen at startup, and the second may overwrite the postponed
+        // sample.
         self.check_postponed(file)?;
 
         let Some(last) = self.sample else { return Ok(()) };
-        // A sample that is not before the write is the old content of a spare. Even a failed write may overwrite it.
+        // A sample at or after the write offset is old content of a spare segment. Even a failed write may overwrite
+        // it.
         self.sample = (last.offset < offset).then_some(last);
 
         let mut found = [0; SAMPLE_BYTES];
         match page_cache::read_cached(file, &mut found, last.offset) {
             Ok(true) => self.is_corrupt |= found != last.bytes,
             Ok(false) => {
-                // The write could give a shortened file its length back.
+                // Check the length now, since the write could extend a truncated file back to its full length.
                 self.check_length(file)?;
                 self.postponed = self.sample;
             }
@@ -93,7 +98,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Checks the content of the open file, and whether `path` still leads to it.
+    /// Checks that the open segment file is intact, and that `path` still refers to it.
     fn probe(&mut self, file: &File, path: &DataPath) -> io::Result<Probe> {
         if !self.is_corrupt {
             self.check_length(file)?;
@@ -104,7 +109,7 @@ impl Segment {
 }
 
 impl GuardedLog {
-    /// Opens the log of the guard's directory, with all its segments.
+    /// Opens the WAL in the guarded data directory, including all of its segment files.
     pub(crate) fn open(guard: &Arc<FileGuard>) -> Result<Self, DiskError> {
         let mut log = RealLog::open_at(guard.root().join("log"))?;
         guard.directories.adopt(&log.directory).map_err(|error| log.directory.error("look at", &error))?;
@@ -125,14 +130,15 @@ impl GuardedLog {
         Ok(Self { log, guard: Arc::clone(guard), segments, current: None })
     }
 
-    /// Begins to read the pages that the next writes need.
+    /// Starts prefetching the pages that the next WAL writes will touch.
     pub(crate) fn read_ahead(&mut self, now: Instant) {
         self.log.read_ahead(now);
     }
 
-    /// Writes lost segments back. Returns the last one whose content is gone, which the log has to vacate.
+    /// Checks all WAL segments and restores the lost ones. Returns the newest in-use segment that is corrupt, if any,
+    /// which the WAL must stop depending on.
     pub(crate) fn check(&mut self) -> Option<SegmentNumber> {
-        // All losses are noted before the first repair, so that the node does not seem whole in between.
+        // Record all losses before the first repair, so that the node doesn't appear intact in between.
         let mut lost = Vec::new();
         for (&number, segment) in &mut self.segments {
             let path = self.log.path(number);
@@ -152,7 +158,7 @@ impl GuardedLog {
         let (damaged, repairable): (Vec<_>, Vec<_>) =
             lost.into_iter().partition(|number| self.segments[number].is_corrupt && is_in_use(*number));
 
-        // The strangers go first, because the node counts as whole after the last copy.
+        // Set foreign files aside first, because the node counts as intact as soon as the last copy is written.
         self.set_foreign_files_aside();
         repairable.into_iter().for_each(|number| self.write_back(number));
         damaged.last().copied()
@@ -173,7 +179,8 @@ impl GuardedLog {
         self.log.open.insert(number, file);
     }
 
-    /// An older copy of the directory may have brought segments back that were recycled. A start would refuse them.
+    /// Sets aside segment files that don't belong to the WAL. Restoring an older copy of the directory may have brought
+    /// back recycled segments, which the next start would reject.
     fn set_foreign_files_aside(&mut self) {
         for (number, _) in self.log.segments().unwrap_or_default() {
             if !self.segments.contains_key(&number) {
@@ -182,7 +189,8 @@ impl GuardedLog {
         }
     }
 
-    /// Replaces a spare by a private copy if it has a hard link elsewhere. A full disk does not stop a running node here.
+    /// Replaces a spare segment with a private copy if it has another hard link. If the disk is full, logs a warning
+    /// instead of stopping the node.
     fn unshare(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
         self.wait_for_directory()?;
         match self.log.unshare(number) {
@@ -191,21 +199,22 @@ impl GuardedLog {
                     %error,
                     "the node is writing to a log segment that is hard-linked to a copy, so that copy is unusable"
                 );
-                // The failure may have come after the copy got the segment's name.
+                // The failure may have occurred after the copy was renamed to the segment's path.
                 self.repair_if_lost(number)
             }
             unshared => unshared,
         }
     }
 
-    /// Probes a segment before a write, rename or removal, where an error stops the node.
+    /// Probes a segment before a write, rename or removal. Unlike in the periodic check, an error here stops the node.
     fn probe(&mut self, number: SegmentNumber) -> Result<Probe, DiskError> {
         let Some(segment) = self.segments.get_mut(&number) else { return Ok(Probe::Foreign) };
         let path = self.log.path(number);
         segment.probe(&self.log.open[&number], &path).map_err(|error| path.error("look at", &error))
     }
 
-    /// Makes sure that a segment either has its name, or counts as lost, so that no write to it is acknowledged.
+    /// Checks that a segment is still at its path. If it is not, records it as lost, so that no write to it is
+    /// acknowledged, and tries to restore it.
     fn repair_if_lost(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
         let probe = self.probe(number)?;
         self.guard.record(&self.log.path(number), probe);
@@ -215,12 +224,12 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Waits until the node may change the names in the log's directory. No segment is created, renamed or removed while
-    /// the link `log` is broken, so the files on its disk remain a valid log.
+    /// Waits until the node may modify the entries of the WAL directory. No segment is created, renamed or removed
+    /// while the `log` symbolic link is broken, so that the files on its disk remain a valid WAL.
     fn wait_for_directory(&mut self) -> Result<(), DiskError> {
         while let Err(error) = self.guard.make_directory(&self.log.directory) {
             let error = self.guard.error("make", &self.log.directory, &error);
-            // Nothing could end the wait of a node that is still starting.
+            // Don't wait during startup, when nothing could interrupt the wait.
             if error.kind != DiskErrorKind::Full || self.current.is_none() {
                 return Err(error);
             }
@@ -232,7 +241,8 @@ impl GuardedLog {
         Ok(())
     }
 
-    /// Takes the result of a change of names. If another program has disturbed that, the next check completes it.
+    /// Converts the result of a directory operation, ignoring errors caused by interference from another program. The
+    /// next check completes such an operation.
     fn unless_disturbed(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
         match result {
             Err(error) if !self.guard.is_disturbance(&error) => Err(path.error(what, &error)),
@@ -240,21 +250,22 @@ impl GuardedLog {
         }
     }
 
-    /// Gives a file the name of a segment.
+    /// Renames `file` to the path of segment `number`.
     fn rename_to_segment(&self, file: &DataPath, number: SegmentNumber) -> Result<(), DiskError> {
         let path = self.log.path(number);
         self.unless_disturbed("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
     }
 
-    /// Syncs the log's directory. Callers update `segments` first, so that the last check after a failure expects the
-    /// names that the directory has.
+    /// Fsyncs the WAL directory. Callers must update `segments` first, so that if this fails, the final check expects
+    /// the file names that are actually in the directory.
     fn sync_names(&self) -> Result<(), DiskError> {
-        // A failed sync is final even on a full disk, after which the caller would otherwise retry.
+        // A failed fsync is always fatal. Don't report it as a full disk, which the caller would retry.
         self.unless_disturbed("sync", &self.log.directory, self.log.directory.sync())
             .map_err(|error| DiskError::new(DiskErrorKind::Io, error.message))
     }
 
-    /// Runs a check of a segment, and reports damage at once, so that the write under way is not acknowledged.
+    /// Runs `check` on a segment and records any corruption immediately, so that the in-flight write is not
+    /// acknowledged.
     fn inspect(
         &mut self,
         number: SegmentNumber,
@@ -279,7 +290,8 @@ impl LogDisk for GuardedLog {
     }
 
     fn create(&mut self, segment: SegmentNumber, bytes: u64) -> Result<(), DiskError> {
-        // The log can't continue without this file, and an exit would close the others.
+        // The WAL can't continue without this file, and exiting would close the other segments' handles, so keep
+        // retrying.
         let file = loop {
             self.wait_for_directory()?;
             match self.log.next.take(bytes) {
@@ -315,7 +327,7 @@ impl LogDisk for GuardedLog {
         self.guard.record_rename(&self.log.path(from), &self.log.path(to));
         self.sync_names()?;
 
-        // A damaged segment is a spare now, and zeros can replace it.
+        // A corrupt segment is only a spare now, so it can be replaced with a zero-filled file.
         self.repair_if_lost(to)
     }
 
@@ -372,7 +384,8 @@ mod tests {
 
     const BLOCK_BYTES: u64 = 8_192;
 
-    /// Whether a write at this offset finds damage, if the block before it was harmed and has left the cache.
+    /// Returns whether a write at `offset` detects corruption, after `harm` was applied to the file and its pages were
+    /// evicted from the page cache.
     fn detects_corruption(offset: u64, harm: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();

@@ -1,30 +1,33 @@
-//! Keeps a running node's files apart from those of others, and repairs what another program does to them.
+//! Protects a running node's files from other programs: keeps them separate from foreign files, and restores them if
+//! they are deleted or replaced.
 //!
-//! A node could go on for weeks with deleted files, since they stay open. It would fail only at its next start. It must
-//! not exit either: a clean-up job may have hit all nodes, and their open files are then the only copies.
+//! Because its files stay open, a node could run for weeks after they were deleted and only fail at its next start. It
+//! must not exit either: a cleanup job may have hit all nodes, in which case their open files are the only remaining
+//! copies.
 //!
-//! The thread that owns a file checks it each second, so no check races with the node's own changes.
+//! Each file is checked once per second by the thread that owns it, so checks never race with the node's own changes.
 //!
-//! | files | deleted or replaced | shortened |
+//! | files | if deleted or replaced | if truncated |
 //! |---|---|---|
-//! | [`log`] | written back from the open file | checkpoints make the segment needless |
-//! | checkpoints ([`files`]) | written back if open, else as if shortened | the replica is loaded again |
-//! | small files ([`files`]) | written back from memory | the same |
+//! | WAL ([`log`]) | restored from the open file | new checkpoints make the segment obsolete |
+//! | checkpoints ([`files`]) | restored if open, otherwise handled as truncated | the replica is reloaded |
+//! | small files ([`files`]) | restored from memory | restored from memory |
 //!
-//! Invariant: the node removes or replaces only a file that it knows by its inode or its content. It sets any other one
-//! aside, and never leaves the data directory that it [holds](DataPath). *Limit*: no system call removes a name on
-//! condition, so a file that takes the name in the instant between the check and the removal is lost.
+//! Invariant: the node only removes or replaces a file that it recognizes by its inode or contents. It sets any other
+//! file aside, and never operates outside the data directory that it [holds open](DataPath). *Limitation*: there is no
+//! conditional unlink system call, so a file that appears at the path between the check and the removal is lost.
 //!
-//! Invariant: a [`Probe`] that fails is neither a loss nor the end of one. Before a write, rename or removal, and during
-//! a start, its error fails that call, which normally stops the node. In the periodic check it is logged and changes
-//! nothing. An exit there would close files that may be the only copies.
+//! Invariant: a failed [`Probe`] neither records a loss nor clears one. Before a write, rename or removal, and during
+//! startup, the probe's error fails the operation, which normally stops the node. In the periodic check, the error is
+//! only logged, because exiting would close files that may be the only copies.
 //!
-//! Invariant: from a discovery until its repair the node is not ready, hands its leaderships over, and acknowledges no
-//! write to a caller. It replicates for as long as its log has space, because the repair of a shortened segment needs
-//! committed marks. A leader acknowledges only what it has synced itself, so each acknowledged put is in at least one
-//! whole log.
+//! Invariant: from the detection of a loss until its repair, the node reports not ready, transfers its leaderships
+//! away, and acknowledges no writes to clients. It keeps replicating for as long as its WAL has space, because
+//! repairing a truncated segment requires committed checkpoint marks. A leader only acknowledges writes that it has
+//! synced itself, so every acknowledged put is in at least one intact WAL.
 //!
-//! *Limit*: until it has handed a shard over, the node still takes part in transactions that other nodes coordinate.
+//! *Limitation*: until it has transferred a shard's leadership, the node still participates in transactions that other
+//! nodes coordinate.
 
 mod directories;
 mod files;
@@ -68,21 +71,22 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// The time between two checks of a file.
+/// Interval between the file guard's periodic checks.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// For so long the status tells of a repaired loss. A nightly job has struck again by then.
+/// How long the node's status keeps reporting a file loss after it was repaired. This is long enough for a nightly
+/// cleanup job to strike again.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
-/// The time between two attempts of a thread that waits for a repair.
+/// Delay between retries for a thread that is waiting for a lost file to be restored.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The losses in one data directory.
+/// Guards one data directory against other programs, and tracks which of its files are lost.
 pub(crate) struct FileGuard {
     directories: Directories,
     locks: Mutex<Locks>,
     losses: Mutex<Losses>,
-    /// Whether a loss is not repaired yet. Every write reads it.
+    /// Whether any lost file has not been restored yet. Every write checks this flag.
     has_missing_files: AtomicBool,
-    /// Whether the event loop has ended, so that no thread may wait for a repair any more.
+    /// Whether the event loop has exited, after which no thread may wait for a repair.
     is_stopping: AtomicBool,
     stop: Arc<StopSignal>,
     failures: LogRateLimit,
@@ -92,20 +96,20 @@ pub(crate) struct FileGuard {
 
 #[derive(Default)]
 struct Losses {
-    /// What happened to each lost file, such as "deleted".
+    /// The lost files that were not restored yet, each with what happened to it, such as "deleted".
     unrepaired: BTreeMap<PathBuf, &'static str>,
     last: Option<(Instant, String)>,
-    /// Present while `--data` does not lead to the data directory.
+    /// The warning to report while the `--data` path no longer leads to the data directory.
     move_warning: Option<String>,
 }
 
-/// The error of a call whose file another program has deleted or changed.
+/// Returns the error for an operation whose file was deleted or modified by another program.
 fn disturbed() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "another program has deleted or changed a file")
 }
 
 impl FileGuard {
-    /// Guards a directory that this process has locked.
+    /// Creates a guard for a data directory that this process has locked.
     pub(crate) fn new(root: DataPath, stop: &Arc<StopSignal>, metrics: &Metrics) -> Result<Self, DiskError> {
         let lock_path = root.join(LOCK_PATH);
         let first = lock_path.stat().map_err(|error| lock_path.error("look at", &error))?.id;
@@ -125,40 +129,43 @@ impl FileGuard {
         })
     }
 
-    /// The data directory, wherever it is now.
+    /// Returns a path that refers to the data directory even if the directory was moved.
     pub(crate) fn root(&self) -> &DataPath {
         &self.directories.root
     }
 
-    /// Whether the node lacks a file that its next start would need.
+    /// Returns whether a file that the node needs at its next start is currently lost.
     pub(crate) fn has_missing_files(&self) -> bool {
         self.has_missing_files.load(Ordering::Relaxed)
     }
 
-    /// Whether the log thread is about to find a shortened segment. It waits for the disk.
+    /// Checks whether a WAL segment on disk is truncated, which the WAL thread is about to detect too. Performs
+    /// blocking I/O.
     pub(crate) fn has_truncated_segment(&self) -> bool {
         let segments = RealLog::at(self.root().join("log")).segments().unwrap_or_default();
         segments.iter().any(|(_, bytes)| *bytes < LogSettings::default().segment_bytes as u64)
     }
 
-    /// Describes a loss that is not repaired yet.
+    /// Returns a description of a lost file that has not been restored yet, if there is one.
     pub(crate) fn unrepaired(&self) -> Option<String> {
         lock(&self.losses).unrepaired.first_key_value().map(|(path, fate)| describe(path, fate))
     }
 
-    /// Describes such a loss, or else a move of the directory, or else a recent loss.
+    /// Describes the most relevant file problem: an unrepaired loss, otherwise a moved data directory, otherwise a
+    /// recently repaired loss.
     pub(crate) fn last_loss(&self) -> Option<String> {
         let recent = || lock(&self.losses).last.clone().filter(|(at, _)| at.elapsed() < REPORTED_FOR);
         let moved = || lock(&self.losses).move_warning.clone();
         self.unrepaired().or_else(moved).or_else(|| recent().map(|(_, description)| description))
     }
 
-    /// Whether the files get a last check before the node closes them. A kill stands for a crash, which has none.
+    /// Returns whether to check the files one last time before the node closes them. A kill simulates a crash, so it
+    /// skips this check.
     pub(crate) fn needs_final_check(&self) -> bool {
         self.stop.ending() != Some(Ending::Kill)
     }
 
-    /// Checks the lock and the place of the data directory.
+    /// Checks that the data directory is still locked, and warns if it was moved.
     pub(crate) fn check_directory(&self) {
         if let Err(error) = self.keep_locked() {
             self.log_failure(self.root(), &error);
@@ -182,12 +189,13 @@ impl FileGuard {
         }
     }
 
-    /// Ends all waits for repairs.
+    /// Makes all threads stop waiting for lost files to be restored, because the node is stopping.
     pub(crate) fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Tells what the next start will miss, after the last checks.
+    /// Reports problems that will affect the next start: a moved data directory or an unrepaired loss. Called after the
+    /// final checks.
     pub(crate) fn report_end(&self) {
         if let Some(warning) = lock(&self.losses).move_warning.take() {
             tracing::warn!("{warning}");
@@ -195,12 +203,13 @@ impl FileGuard {
         self.fail_if_unrepaired();
     }
 
-    /// Unlocks the directory. Nothing may be checked afterwards.
+    /// Releases the guard's replacement lock on the data directory, if it has one. No checks may run afterwards.
     pub(crate) fn close(&self) {
         lock(&self.locks).successor = None;
     }
 
-    /// A supervisor must not take the end of a node that lacks a file for a clean stop.
+    /// Makes the node exit with a failure if a file is still missing, so that a supervisor doesn't mistake the exit for
+    /// a clean shutdown.
     fn fail_if_unrepaired(&self) {
         let Some(loss) = self.unrepaired() else { return };
         self.stop.fail_with(match check_links(&self.root().display_path()) {
@@ -209,7 +218,7 @@ impl FileGuard {
         });
     }
 
-    /// Records the result of a probe of a needed file: either a loss, or the end of one.
+    /// Records the result of probing a needed file: either registers the file as lost or clears an earlier loss.
     fn record(&self, path: &DataPath, probe: Probe) {
         let fate = match probe {
             Probe::Own => return self.clear_loss(path),
@@ -236,7 +245,7 @@ impl FileGuard {
         losses.last = Some((Instant::now(), description));
     }
 
-    /// Notes that a file has a new name, so that its loss is not reported twice.
+    /// Moves a recorded loss to the file's new path after a rename, so that it is not reported twice.
     fn record_rename(&self, from: &DataPath, to: &DataPath) {
         let mut losses = lock(&self.losses);
         if let Some(fate) = losses.unrepaired.remove(from.relative()) {
@@ -244,7 +253,7 @@ impl FileGuard {
         }
     }
 
-    /// Notes that a file is whole, or no longer needed.
+    /// Clears the recorded loss of a file that was restored or is no longer needed.
     fn clear_loss(&self, path: &DataPath) {
         let mut losses = lock(&self.losses);
         if losses.unrepaired.remove(path.relative()).is_none() {
@@ -257,8 +266,8 @@ impl FileGuard {
         }
     }
 
-    /// Puts a synced copy of `source` at `path`, if the disk then still has `spare_bytes`. After a failure the loss stays,
-    /// and the next check tries again.
+    /// Restores `path` with an fsynced copy of `source`, provided that `spare_bytes` of disk space would remain free.
+    /// On failure the file stays marked as lost, and the next check retries.
     fn write_back(&self, path: &DataPath, source: Source<'_>, bytes: u64, spare_bytes: u64) -> io::Result<File> {
         self.make_directory(&path.parent())?;
         copies::check_free_space(&path.parent(), bytes + spare_bytes)?;
@@ -271,7 +280,7 @@ impl FileGuard {
         copies::write_copy(path, source, bytes, rename).inspect(|_| self.clear_loss(path))
     }
 
-    /// Logs an error of the periodic check or of a repair. The next check tries again.
+    /// Logs an error from the periodic check or from a repair, subject to a rate limit. The next check retries.
     fn log_failure(&self, path: &DataPath, error: &io::Error) {
         let Some(unsaid) = self.failures.check() else { return };
         let path = shown_path(path.display_path());
@@ -285,7 +294,7 @@ impl FileGuard {
         }
     }
 
-    /// Locks the data directory again if the file `lock` is lost.
+    /// Locks the data directory again if its `lock` file was deleted or replaced.
     fn keep_locked(&self) -> io::Result<()> {
         let path = self.root().join(LOCK_PATH);
         let mut locks = lock(&self.locks);
@@ -297,7 +306,7 @@ impl FileGuard {
 
         let successor = self.directories.relock().map_err(|error| {
             let reason = io::Error::new(io::ErrorKind::ResourceBusy, error.to_string());
-            // The directory now belongs to that process, whose files must stay as they are.
+            // The directory now belongs to another process, whose files must not be touched.
             if matches!(error, DirectoryError::InUse(_)) {
                 self.stop.fail_with(error.into());
             }
@@ -308,19 +317,19 @@ impl FileGuard {
         Ok(())
     }
 
-    /// Makes sure that a directory exists, and that the node may change the names in it.
+    /// Ensures that a directory exists and that the node may modify its entries.
     fn make_directory(&self, path: &DataPath) -> io::Result<()> {
         self.keep_locked()?;
         self.directories.ensure_exists(path)
     }
 
-    /// Frees a name for a new file of the node.
+    /// Prepares `path` for a new file by creating its parent directory and setting aside anything already at that path.
     fn free_name(&self, path: &DataPath) -> io::Result<()> {
         self.make_directory(&path.parent())?;
         self.directories.clear(path)
     }
 
-    /// Sets a foreign file aside whose name the node does not need now.
+    /// Sets aside a foreign file whose path the node doesn't currently need. A failure is only logged.
     fn set_aside(&self, path: &DataPath) {
         if let Err(error) = self.free_name(path)
             && let Some(unsaid) = self.failures.check()
@@ -335,7 +344,8 @@ impl FileGuard {
         }
     }
 
-    /// Whether an error comes from another program's change of the directory, and so says nothing about the disk.
+    /// Checks whether an error was caused by another program modifying the directory, and so does not indicate a disk
+    /// failure.
     fn is_disturbance(&self, error: &io::Error) -> bool {
         use io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, PermissionDenied, ResourceBusy};
         is_absent(error)
@@ -343,7 +353,8 @@ impl FileGuard {
             || (error.kind() == PermissionDenied && self.has_missing_files())
     }
 
-    /// Converts a system error. After a disturbance the core is to try again later, as it does on a full disk.
+    /// Converts an I/O error into a `DiskError`. Interference from another program is reported as a full disk, so that
+    /// the core retries later.
     fn error(&self, what: &str, path: &DataPath, error: &io::Error) -> DiskError {
         let mut converted = path.error(what, error);
         if self.is_disturbance(error) {
@@ -352,10 +363,11 @@ impl FileGuard {
         converted
     }
 
-    /// Waits a moment, for a thread that can't go on before a repair. False if the node is ending.
+    /// Sleeps briefly on a thread that is blocked until a file is restored. Returns `false` without sleeping if the
+    /// node is stopping.
     fn wait_before_retry(&self) -> bool {
         if self.is_stopping.load(Ordering::Relaxed) {
-            // The loss tells the operator more than that thread's error would.
+            // Report the loss, which is more useful to the operator than the calling thread's error.
             self.fail_if_unrepaired();
             return false;
         }

@@ -1,7 +1,7 @@
-//! Keeps the files that a recovery skips below `set-aside/`, where no node deletes anything.
+//! Preserves the files that a recovery skips by copying them to `set-aside/`, where no node ever deletes anything.
 //!
-//! The originals stay until the recovery or the next start removes them. So a recovery that is interrupted here finds
-//! and reports the same again.
+//! The originals stay in place until the recovery or the next start removes them. If a recovery is interrupted at this
+//! point, rerunning it therefore finds and reports the same files.
 
 use std::{
     fs::{self, File},
@@ -12,28 +12,30 @@ use kv_core::disk::DiskError;
 
 use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
 
-/// With a number, this names the directory of one recovery's copies.
+/// Name prefix of the numbered directory that holds one recovery's copies of skipped files.
 pub(super) const COPIES_PREFIX: &str = "recovery-";
 
-/// The directory for the next copies of a data directory. Nothing has its name yet.
+/// Returns an unused path inside the data directory `data` for the next recovery's copies of skipped files.
 pub(super) fn next_directory(data: &Path) -> PathBuf {
     let mut places = (1..u64::MAX).map(|number| data.join(format!("{SET_ASIDE}/{COPIES_PREFIX}{number}")));
     places.find(|place| place.symlink_metadata().is_err()).expect("no directory has so many entries")
 }
 
-/// Durably copies directories of `data` into the new directory `place`, each under its last name.
+/// Durably copies the subdirectories `parts` of `data` into the new directory `place`. Each copy is named after the
+/// last component of its path.
 pub(super) fn keep(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), DiskError> {
     let set_aside = data.join(SET_ASIDE);
     let made = fs::create_dir_all(&set_aside).and_then(|()| fs::create_dir(place));
     made.map_err(|error| disk_error("make", place, &error))?;
 
     let copied = parts.iter().try_for_each(|part| {
-        // Checkpoints never change, so a hard link keeps them without taking room. The log is written in place.
+        // Checkpoint files are immutable, so a hard link preserves them without using extra space. The WAL is modified
+        // in place and must be copied.
         let may_link = part.starts_with("checkpoints");
         copy_directory(&data.join(part), &place.join(part.file_name().unwrap_or_default()), may_link)
     });
     if copied.is_err() {
-        // Half a copy would only keep the disk full.
+        // Remove the partial copy, which would only keep the disk full.
         let _left = fs::remove_dir_all(place);
     }
     copied?;
@@ -51,7 +53,7 @@ fn copy_directory(from: &Path, to: &Path, may_link: bool) -> Result<(), DiskErro
         let original = entry.path();
         let copy = to.join(entry.file_name());
 
-        // The log has no directories of its own, but its disk may have `lost+found`.
+        // Skip subdirectories of the WAL directory. The WAL creates none, but a dedicated disk may have `lost+found`.
         if kind.is_dir() && may_link {
             copy_directory(&original, &copy, may_link)?;
         } else if kind.is_file() && !(may_link && fs::hard_link(&original, &copy).is_ok()) {

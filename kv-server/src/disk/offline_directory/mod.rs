@@ -1,4 +1,4 @@
-//! The data directory of a node that does not run, for a recovery of its cluster.
+//! Access to the data directory of a stopped node, for cluster recovery.
 
 mod copies;
 mod owner;
@@ -28,31 +28,34 @@ use super::{
     set_aside::SET_ASIDE,
 };
 
-/// The directory of a stopped node. No other process can use the directory until this is dropped.
+/// The locked data directory of a stopped node. No other process can use the directory until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct OfflineDirectory {
     pub(crate) node: NodeId,
-    /// How the node's cluster was founded.
+    /// The bootstrap record of the node's cluster.
     pub(crate) record: BootstrapRecord,
-    /// The newest map of the cluster that the directory has.
+    /// The newest shard map stored in this data directory.
     pub(crate) map: Option<ShardMap>,
     pub(crate) disks: Disks<RealFiles, RealLog>,
-    /// When the node last wrote its log.
+    /// The time of the node's last WAL write.
     pub(crate) last_written: SystemTime,
-    /// Size of the checkpoints in bytes.
+    /// Total size of the checkpoint files, in bytes.
     pub(crate) bytes: u64,
-    /// Where a recovery keeps the files that it skips.
+    /// The directory in which a recovery preserves the files that it skips.
     pub(crate) aside: PathBuf,
-    /// The user who must get all new files, if they would be root's.
+    /// The user who must be made the owner of all new files. Only set if this process runs as root and the data
+    /// directory belongs to another user.
     pub(crate) owner: Option<Owner>,
     lock: DirectoryLock,
 }
 
 impl OfflineDirectory {
-    /// Opens a directory. It may be an older copy, and a recovery may have been interrupted there.
+    /// Opens and locks the data directory of a stopped node. Outdated copies and directories with an interrupted
+    /// recovery are accepted.
     ///
     /// # Errors
-    /// If it is in use, is not that of a member of a cluster, is damaged, has an unknown format, or can't be read.
+    /// Fails if the directory is in use, does not belong to a cluster member, is corrupt, has an unknown format, or
+    /// can't be read.
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
         let not_usable = |what: &str| DirectoryError::Foreign(format!("{} {what}", shown_path(path)));
         if !exists(&path.join(IDENTITY_PATH))? {
@@ -104,38 +107,39 @@ impl OfflineDirectory {
         })
     }
 
-    /// Copies these parts of the directory at `path` to [`Self::aside`].
+    /// Copies the subdirectories `parts` of the data directory at `path` to [`Self::aside`].
     pub(crate) fn keep(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
         if parts.is_empty() { Ok(()) } else { copies::keep(path, parts, &self.aside) }
     }
 
-    /// Makes the directories of the log and the checkpoints at `path`, if they are gone.
+    /// Opens the WAL and checkpoint directories under `path` for writing, creating them if they are missing.
     pub(crate) fn open_to_write(&mut self, path: &Path) -> Result<(), DiskError> {
         self.disks.checkpoints = RealFiles::open(path.join("checkpoints"))?;
         self.disks.log = RealLog::open(path.join("log"))?;
         Ok(())
     }
 
-    /// Makes room for a new log. The old segments may still hold the only copy of some writes,
-    /// so they only get other names.
+    /// Clears the way for a new WAL. The old segments are renamed rather than deleted, since they may hold the only
+    /// copy of some writes.
     pub(crate) fn set_log_aside(&mut self) -> Result<(), DiskError> {
         self.disks.log.segments()?.into_iter().try_for_each(|(segment, _)| self.disks.log.set_aside(segment))
     }
 
-    /// When the first of these files of a replica was written in the directory at `path`.
+    /// Returns the earliest modification time of a replica's checkpoint files with the given names, in the data
+    /// directory at `path`.
     pub(crate) fn first_written(path: &Path, replica: ReplicaId, names: &[String]) -> Option<SystemTime> {
         let sets = fs::read_dir(path.join(format!("checkpoints/r{replica}"))).ok()?;
         let files = sets.flatten().flat_map(|set| names.iter().map(move |name| set.path().join(name)));
         files.filter_map(|file| file.metadata().ok()?.modified().ok()).min()
     }
 
-    /// The disks, and the lock for as long as they are used.
+    /// Returns the node's disks and the directory lock, which must be held for as long as the disks are in use.
     pub(crate) fn into_parts(self) -> (Disks<RealFiles, RealLog>, DirectoryLock) {
         (self.disks, self.lock)
     }
 }
 
-/// When any file of a directory was last written; the epoch if there is none.
+/// Returns the latest modification time of any file in `directory`, or the Unix epoch if there are no files.
 fn newest_file(directory: &Path) -> io::Result<SystemTime> {
     let mut newest = SystemTime::UNIX_EPOCH;
     if directory.try_exists()? {

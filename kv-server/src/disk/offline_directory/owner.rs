@@ -1,7 +1,8 @@
-//! Gives the files that root has made in a stopped node's directory to the node's user.
+//! Transfers ownership of the files that root created in a stopped node's data directory to the user who runs the node.
 //!
-//! That user controls the directory, and must not gain other files of root. So only names that a recovery makes change
-//! their owner, never the target of a link, and never a file that has a second name.
+//! That user controls the directory and must not be able to gain ownership of other files that belong to root.
+//! Ownership is therefore only changed for names that a recovery creates, and never for the target of a symbolic link
+//! or for a file with other hard links.
 
 use std::{
     fs::{self, File},
@@ -25,7 +26,7 @@ use rustix::{
 use super::copies::COPIES_PREFIX;
 use crate::disk::{disk_error, exists, set_aside::SET_ASIDE};
 
-/// The user who runs the node of a data directory.
+/// The Unix user and group that own a node's data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner {
     directory: PathBuf,
@@ -34,9 +35,10 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// `None` unless this process is root's, and the directory is another user's.
+    /// Returns the owner of a data directory if this process runs as root and the directory belongs to another user,
+    /// and `None` otherwise.
     pub(super) fn of(directory: &Path) -> Result<Option<Self>, DiskError> {
-        // The identity comes first, because the directory may be a mount point that belongs to root.
+        // Check the identity file first, because the directory itself may be a mount point owned by root.
         for path in [&directory.join(IDENTITY_PATH), directory] {
             let metadata = fs::metadata(path).map_err(|error| disk_error("look at", path, &error))?;
             if geteuid().is_root() && metadata.uid() != 0 {
@@ -46,12 +48,14 @@ impl Owner {
         Ok(None)
     }
 
-    /// Hands over the lock, which even a reader of the directory may have made.
+    /// Transfers ownership of the lock file to the node's user. Even a read-only inspection of the directory may have
+    /// created that file.
     pub(super) fn chown_lock(&self) -> Result<(), DiskError> {
         self.chown_in("", |name| name == "lock")
     }
 
-    /// Hands over all that a recovery may have made, also one that was killed.
+    /// Transfers ownership of everything that a recovery may have created to the node's user, including leftovers of a
+    /// recovery that was killed.
     pub(crate) fn chown_all(&self) -> Result<(), DiskError> {
         self.chown_in("", |name| [STARTS_PATH, MAP_PATH, USERS_PATH, "log", "checkpoints", SET_ASIDE].contains(&name))?;
         self.chown_in("log", |name| name == "next" || name.strip_suffix(".log").is_some_and(is_number))?;
@@ -59,9 +63,10 @@ impl Owner {
         self.chown_in(SET_ASIDE, |name| name.strip_prefix(COPIES_PREFIX).is_some_and(is_number))
     }
 
-    /// Hands over the chosen entries of a part of the directory. The part itself may be a link to another disk.
+    /// Transfers ownership of the entries of subdirectory `part` that `is_chosen` accepts. The subdirectory itself may
+    /// be a symbolic link to another disk.
     fn chown_in(&self, part: &str, is_chosen: fn(&str) -> bool) -> Result<(), DiskError> {
-        // With a trailing slash, a file of that name counts as absent.
+        // The trailing slash makes a regular file with this name count as absent.
         let path = self.directory.join(part);
         if !exists(&path.join(""))? {
             return Ok(());

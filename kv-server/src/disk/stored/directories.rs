@@ -1,4 +1,5 @@
-//! The directories of sled's databases, whose names end with a *generation*, and those of earlier releases.
+//! Manages the directories of the sled databases, including those left by earlier releases. Each directory name ends in
+//! a *generation* number.
 
 use std::{
     fs::{self, OpenOptions},
@@ -23,8 +24,8 @@ pub(super) fn names(root: &Path) -> Vec<String> {
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-/// Whether this version or an earlier one gives a directory such a name: an engine, perhaps the layout of its data, and
-/// the generation. Everything else in the root belongs to somebody else.
+/// Checks whether `name` is a database directory name used by this version or an earlier one: an engine, an optional
+/// data layout, and a generation number. Nothing else in the root directory belongs to kv.
 fn is_ours(name: &str) -> bool {
     let mut parts = name.split('-');
     let engine = parts.next().is_some_and(|engine| ["sled", "redb"].contains(&engine));
@@ -34,7 +35,7 @@ fn is_ours(name: &str) -> bool {
         && parts.all(|layout| ["blocks", "values", "indexes"].contains(&layout))
 }
 
-/// Removes all databases in the root but one.
+/// Removes all database directories under `root` except `kept`.
 pub(super) fn remove_all(root: &Path, kept: &Path) {
     for path in names(root).into_iter().filter(|name| is_ours(name)).map(|name| root.join(name)) {
         let is_directory = path.symlink_metadata().is_ok_and(|data| data.is_dir());
@@ -47,15 +48,15 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
     }
 }
 
-/// Truncates the files that no copy shares. The database of a failed index is never closed, and an open file keeps its
-/// disk space when it is removed.
+/// Truncates all files under `directory` that have no other hard links. This reclaims the space of a failed database,
+/// which is never closed, so deleting its open files would not free them.
 pub(super) fn truncate_files(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
             truncate_files(&entry.path());
         } else if kind.is_file() && entry.metadata().is_ok_and(|metadata| metadata.nlink() == 1) {
-            // If this fails, the file is only removed.
+            // If truncation fails, the file is still deleted later.
             let _ = OpenOptions::new().write(true).open(entry.path()).and_then(|file| file.set_len(0));
         }
     }

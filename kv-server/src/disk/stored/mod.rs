@@ -1,12 +1,13 @@
-//! The stored indexes of checkpoint files, which let a node start without reading its data.
+//! Persists the indexes of checkpoint files, so that a node can start without reading its data.
 //!
-//! sled holds the many small ones. A bulky one gets a file of its own: with 4 GiB of indexes, those of 200 GB of data,
-//! sled reads all of them when it opens, and then keeps 4 GiB of memory whatever the limit of its cache.
+//! The many small indexes are stored in sled, and each large one gets its own file. With 4 GiB of indexes, which
+//! corresponds to 200 GB of data, sled would read all of them when it opens and then keep 4 GiB in memory regardless of
+//! its cache limit.
 //!
-//! A start rebuilds the stored indexes that are missing, damaged, or too large for the memory budget.
+//! At startup, any stored index that is missing, corrupt or too large for the memory budget is rebuilt.
 //!
-//! Invariant: they are a cache. The core checks each one, and rebuilds what is missing. So no failure here is more than a
-//! warning.
+//! Invariant: the stored indexes are only a cache. The core verifies each one and rebuilds what is missing, so a
+//! failure here never causes more than a warning.
 
 mod directories;
 mod sled_store;
@@ -30,18 +31,19 @@ pub use self::sled_store::{Engine, IndexStore};
 use super::bytes_below;
 use crate::support::log_rate_limit::LogRateLimit;
 
-/// An index of more bytes gets a file. That is the index of a checkpoint file of about 200 KiB.
+/// Maximum size of an index that is stored in sled. Larger indexes get their own file. This size corresponds to a
+/// checkpoint file of about 200 KiB.
 const SLED_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 pub(super) struct StoredIndexes {
     small: IndexStore,
-    /// The directory of the others, which are named `REPLICA/HASH`.
+    /// The directory of the indexes that are too large for sled. Their files are named `REPLICA/HASH`.
     large_directory: PathBuf,
     failures: LogRateLimit,
 }
 
 impl StoredIndexes {
-    /// Opens the directory `index` of a node, and removes what older builds have kept there.
+    /// Opens a node's `index` directory, and removes the databases that older builds left there.
     pub(super) fn open(root: &Path) -> Self {
         Self {
             small: IndexStore::open(root, Engine::Sled),
@@ -50,7 +52,7 @@ impl StoredIndexes {
         }
     }
 
-    /// About the memory that all of them take.
+    /// Returns the approximate memory needed to load all stored indexes. Only the large indexes are counted.
     pub(super) fn bytes(&self) -> u64 {
         bytes_below(&self.large_directory).unwrap_or(0)
     }
@@ -65,9 +67,10 @@ impl StoredIndexes {
         bulky.or_else(|| self.small.get(replica, &hash.to_be_bytes()).ok()?)
     }
 
-    /// Stores and syncs an index: after a power cut, a replica that lacks its newest one would read all its files.
+    /// Stores an index and fsyncs it. Without the fsync, a power loss could leave a replica without its newest index,
+    /// forcing it to reread all its files.
     pub(super) fn put(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) {
-        // `get` prefers a file to sled, so an earlier file of the same hash must go.
+        // `get` prefers a file over sled, so remove any earlier file with the same hash.
         let _usually_absent = fs::remove_file(self.path(replica, hash));
         let stored = if bytes.len() > SLED_VALUE_BYTES_MAX {
             self.put_large(replica, hash, bytes).map_err(|error| error.to_string())
@@ -94,7 +97,8 @@ impl StoredIndexes {
         self.small.flush()
     }
 
-    /// Deletes the indexes of a replica, except for some. The next load or start deletes what is left after a failure.
+    /// Deletes a replica's stored indexes, except those whose hash `keep` accepts. Anything left over after a failure
+    /// is deleted at the next load or start.
     pub(super) fn retain(&self, replica: ReplicaId, keep: impl Fn(u128) -> bool) {
         let directory = self.directory(replica);
         for name in names(&directory).iter().filter(|name| u128::from_str_radix(name, 16).is_ok_and(|hash| !keep(hash)))

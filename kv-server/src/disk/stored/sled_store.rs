@@ -1,8 +1,9 @@
-//! Ordered trees in sled, one for each replica.
+//! Ordered key-value trees stored in sled, one per replica.
 //!
-//! A single damaged byte can make sled panic, so every call catches panics. A database that has failed is leaked, since
-//! its shutdown could panic again or hang. A new directory replaces it, in which no tree exists until it is reset. Only
-//! after a lack of disk space, memory or open files the same directory is opened again.
+//! A single corrupt byte can make sled panic, so every call catches panics. A failed database is leaked, since shutting
+//! it down could panic again or hang. It is replaced by a database in a new directory, in which a tree doesn't exist
+//! until it is reset. The same directory is only reopened if the failure was a shortage of disk space, memory or file
+//! descriptors.
 
 use std::{
     convert::Infallible,
@@ -27,28 +28,29 @@ use crate::{
     support::{caught_panic, locks::lock},
 };
 
-/// The cache of sled. A node reads each value once, when it starts.
+/// Size of sled's cache, in bytes. It can be small because a node reads each value only once, at startup.
 pub(crate) const SLED_CACHE_BYTES: usize = 1024 * 1024;
-/// sled releases its files some time after it was dropped. These are the attempts to open them again, and the pause
-/// between them.
+/// Maximum number of retries when opening a sled database that is still locked. sled only releases its files some time
+/// after it is dropped.
 const LOCK_ATTEMPTS_MAX: u32 = 20;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The first byte of the keys that say which trees exist, and of those of their records.
+/// Key prefix for the entries that mark which trees exist. `RECORDS` is the prefix for the trees' records.
 const TREES: u8 = b'T';
 const RECORDS: u8 = b'r';
 
-/// The names of engines that earlier releases had. All mean the one engine: the checkpoint files, with indexes in sled.
+/// The storage engine names that earlier releases accepted. All of them now select the same engine: checkpoint files,
+/// with their indexes in sled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Engine {
-    /// `sled`
+    /// The engine name `sled`.
     #[default]
     Sled,
-    /// `redb`
+    /// The engine name `redb`, which now behaves the same as `sled`.
     Redb,
 }
 
 impl Engine {
-    /// Finds an engine by its name.
+    /// Returns the engine with the given name, or `None` if the name is unknown.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Sled, Self::Redb].into_iter().find(|engine| engine.to_string() == name)
@@ -61,7 +63,8 @@ impl fmt::Display for Engine {
     }
 }
 
-/// The trees in which a node stores small indexes. Clones share them.
+/// A sled database in which a node persists its small indexes, with one tree per replica. Clones share the same
+/// database.
 #[derive(Clone)]
 pub struct IndexStore {
     state: Arc<Mutex<State>>,
@@ -69,7 +72,8 @@ pub struct IndexStore {
 
 struct State {
     root: PathBuf,
-    /// Part of the directory's name. It grows whenever a database is given up.
+    /// The number at the end of the database directory's name. It is incremented whenever a failed database is
+    /// abandoned.
     generation: u64,
     database: Option<Db>,
 }
@@ -82,10 +86,10 @@ impl State {
 
     fn open(&self) -> sled::Result<Db> {
         let path = directory(&self.root, self.generation);
-        // The other databases are removed first, since the new one may need their room.
+        // Remove the other databases first, since the new one may need their disk space.
         remove_all(&self.root, &path);
 
-        // sled changes this file in place.
+        // sled modifies this file in place, so break any hard link to it.
         let file = path.join("db");
         if file.try_exists()? {
             open_unshared(&file.into())?;
@@ -103,8 +107,8 @@ impl State {
 }
 
 impl IndexStore {
-    /// Opens the trees below this directory, or begins without any if they can't be used. This never fails: each call
-    /// tries again.
+    /// Opens the index store under `root`, or starts with an empty store if the existing one is unusable. This never
+    /// fails: if the database can't be opened, every later call retries.
     pub fn open(root: impl Into<PathBuf>, _engine: Engine) -> Self {
         let root = root.into();
         let state = State { generation: newest_generation(&root), root, database: None };
@@ -113,11 +117,12 @@ impl IndexStore {
         store
     }
 
-    /// Does nothing. Programs for release 0.1.1 may call it.
+    /// Does nothing. Kept for compatibility with programs written for release 0.1.1.
     #[doc(hidden)]
     pub fn begin_proof(&self, _tree: ReplicaId) {}
 
-    /// These are no trees of files. Programs for release 0.1.1 may ask.
+    /// Always returns `None`, since this store has no file-backed trees. Kept for compatibility with programs written
+    /// for release 0.1.1.
     #[doc(hidden)]
     #[must_use]
     pub fn file_trees(&self) -> Option<Infallible> {
@@ -140,8 +145,8 @@ impl IndexStore {
             Err(panic) => format!("sled panicked: {}", caught_panic::message(panic.as_ref())),
         };
 
-        // The database may be damaged. It is leaked, since its shutdown could panic or hang, and the next call opens a
-        // new one.
+        // The database may be corrupt. Leak it, since shutting it down could panic or hang, and let the next call open
+        // a new one.
         if let Some(database) = state.database.take() {
             tracing::warn!(%reason, "the store of indexes failed; the next start rebuilds them");
             std::mem::forget(database);
@@ -156,7 +161,7 @@ impl IndexStore {
         found?.ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
     }
 
-    /// The records from a key on, while `takes` accepts their keys.
+    /// Returns a tree's records in key order, starting at `from` and stopping at the first key that `takes` rejects.
     fn read(
         &self,
         tree: ReplicaId,
@@ -199,7 +204,8 @@ impl StateStore for IndexStore {
         self.read(tree, from, |_| places.next().is_some())
     }
 
-    /// Reads the whole span forwards: sled's backward iteration goes wrong with keys that have many bytes of 255.
+    /// Scans a key range. The whole range is always read forwards, because sled's reverse iteration mishandles keys
+    /// that contain many bytes with the value 255.
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(span.read(&self.read(tree, span.from, |key| key < span.to)?.into_iter().collect()))
     }

@@ -1,8 +1,10 @@
-//! Counts the memory that calls hold on a connection: response bytes from when they are given to HTTP/2 until they are
-//! sent, every open call, and incomplete request messages. A client's call beyond a limit of its connection waits for a
-//! permit. It is rejected if requests fill the port's memory, or if it would wait behind streams that don't finish.
+//! Accounts for the memory that gRPC calls hold on a connection: every open call, partially received request messages,
+//! and response bytes from when they are passed to HTTP/2 until they are sent. A client call that exceeds one of its
+//! connection's limits waits for a permit. It is rejected if the port's memory is full of requests, or if it would have
+//! to wait behind streams that don't finish.
 //!
-//! This layer sees each call from start to end, so it also runs the [`CallMonitor`] that completes failed calls.
+//! Because this layer sees each call from start to finish, it also runs the [`CallMonitor`], which adds error details
+//! to failed calls.
 
 use std::{
     convert::Infallible,
@@ -35,27 +37,29 @@ use crate::{
     },
 };
 
-/// Overhead that HTTP/2 counts for each header beside its name and value.
+/// Per-header overhead in bytes that HTTP/2 counts in addition to the header's name and value.
 const HEADER_BYTES: usize = 32;
-/// Prefix of each gRPC message: a compression flag and the length.
+/// Length of the prefix of each gRPC message, which holds a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
-/// Time for the sender of a refused call to notice, and to stop sending.
+/// How long to keep discarding the body of a rejected call, so that the client has time to notice the rejection and
+/// stop sending.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Answers a call, from its HTTP request to its HTTP response.
+/// A handler that turns a call's HTTP request into its HTTP response.
 pub(crate) type Route =
     Arc<dyn Fn(http::Request<TonicBody>) -> BoxFuture<'static, http::Response<TonicBody>> + Send + Sync>;
 
-/// Answers and counts the calls of a port.
+/// Dispatches a port's gRPC calls to its handler, and accounts for the memory that they use.
 #[derive(Clone)]
 pub(crate) struct CountedCalls {
     pub(crate) route: Route,
-    /// On the port for clients: cancelled when the node stops. Failed calls get an `ErrorDetail` there.
+    /// A token that is cancelled when the node stops. Only set on the client port, where it also enables adding an
+    /// `ErrorDetail` to failed calls.
     pub(crate) closing: Option<CancellationToken>,
 }
 
 impl CountedCalls {
-    /// Answers a call. Its route finds the connection's state in the request's extensions.
+    /// Handles one gRPC call. The connection's state is passed to the handler in the request's extensions.
     pub(super) fn answer(
         &self,
         connection: &Arc<ConnectionState>,
@@ -70,7 +74,7 @@ impl CountedCalls {
             Err(error) => {
                 let is_retried_write = is_retried_write(method, request.headers());
                 discard(request.into_body(), connection);
-                // The response takes more memory than the error, so it is made only when it is sent.
+                // The response uses more memory than the error, so build it only when it is about to be sent.
                 return Box::pin(async move {
                     let mut response = error_to_status(&error).into_http();
                     if is_retried_write {
@@ -86,7 +90,7 @@ impl CountedCalls {
         let call = connection.call(header_bytes.sum());
         let call = Arc::new(if is_streaming { call.streaming(method == Some(Method::Claim)) } else { call });
 
-        // Gets need no permit, because they wait for the memory of their values.
+        // Gets don't need a permit, because they wait for a memory reservation for their values instead.
         let permits = match method.filter(|_| is_of_client && !is_streaming) {
             None | Some(Method::Get | Method::GetTtl) => None,
             Some(method) if method.effect() == Effect::Read => Some(&connection.running_reads),
@@ -103,7 +107,7 @@ impl CountedCalls {
             None => (self.route)(request.map(TonicBody::new)),
         };
 
-        // The box keeps the future from being copied several times on its way into a task.
+        // Boxing avoids copying the future several times as it is moved into a task.
         Box::pin(async move {
             let response = match (&monitor, time_limit) {
                 (Some(monitor), _) => monitor.run(response).await,
@@ -117,7 +121,7 @@ impl CountedCalls {
     }
 }
 
-/// Whether a call may keep its stream for long.
+/// Returns whether calls of this method may keep their HTTP/2 stream open for a long time.
 fn is_streaming(method: Method) -> bool {
     use Method::{Batch, Claim, Scan, Subscribe, Watch, WatchTopology};
     matches!(method, Batch | Claim | Scan | Subscribe | Watch | WatchTopology)
@@ -125,8 +129,9 @@ fn is_streaming(method: Method) -> bool {
 
 type PendingPermits = BoxFuture<'static, Result<StreamPermits, Error>>;
 
-/// Rejects a client's call if the port has no memory for it, or no place for it to wait. Returns the permits of a
-/// streaming call. This runs before the call is set up, so that a flood of rejected calls takes little memory.
+/// Performs admission control for a client call, rejecting it if the port has no memory for it or no slot in which it
+/// could wait. For a streaming call, returns a future that resolves to its permits. This runs before the call is set
+/// up, so that a flood of rejected calls uses little memory.
 fn admit(
     connection: &Arc<ConnectionState>,
     method: Option<Method>,
@@ -149,15 +154,15 @@ fn admit(
     Ok(Some(permits.inspect(move |_| drop(place)).boxed()))
 }
 
-/// A request extension for a client's streaming call that has its permits.
+/// A request extension attached to a client's streaming call once it has acquired its permits.
 #[derive(Clone)]
 pub(crate) struct AdmittedCall {
     pub(crate) call: Arc<OpenCall>,
-    /// The time for which the call waited. The request's timeout header still includes it.
+    /// How long the call waited for its permits. This time was not subtracted from the request's timeout header.
     pub(crate) waited: Duration,
 }
 
-/// Routes a client's streaming call once it has its permits.
+/// Waits until a client's streaming call has acquired its permits, and then passes it to the handler.
 async fn route_streaming(
     route: Route,
     method: Method,
@@ -187,7 +192,7 @@ async fn route_streaming(
     route(request.map(TonicBody::new)).await
 }
 
-/// Waits for the permits of a streaming call, unless their queue stalls.
+/// Acquires the permits for a streaming call. Fails if the queue for a permit stops making progress.
 async fn stream_permits(
     connection: Arc<ConnectionState>,
     method: Method,
@@ -195,7 +200,8 @@ async fn stream_permits(
 ) -> Result<StreamPermits, Error> {
     let memory = connection.port_memory();
 
-    // A proxy can open another connection when one has no stream left, so a refusal would only harm its callers.
+    // A proxy can open another connection when this one runs out of streams, so a rejection would only hurt its
+    // clients.
     let stream = if is_proxied { connection.streams.try_acquire() } else { connection.streams.acquire().await };
     if stream.is_none() && !is_proxied {
         let message = format!(
@@ -217,8 +223,9 @@ async fn stream_permits(
     Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })
 }
 
-/// Reads and drops the rest of a refused request. HTTP/2 remembers few streams that it has reset. It takes data for
-/// the others as errors of the client, and closes the connection after too many.
+/// Reads and discards the rest of a rejected request's body in the background. The HTTP/2 library only remembers a few
+/// of the streams that it reset. It treats data on any other reset stream as a client error, and closes the connection
+/// after too many such errors.
 fn discard(mut body: Incoming, connection: &ConnectionState) {
     let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
     tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
@@ -227,23 +234,24 @@ fn discard(mut body: Incoming, connection: &ConnectionState) {
     }));
 }
 
-/// A request body. Counts the message that has not arrived completely.
+/// A request body that charges partially received gRPC messages to the connection's memory usage.
 struct RequestBody {
-    /// `None` once it has ended, or is refused.
+    /// The underlying HTTP body, or `None` once it is exhausted or the call was rejected.
     body: Option<Incoming>,
-    /// Present while a client's single call still needs its permit to run.
+    /// The semaphore from which a client's single (non-streaming) call must acquire a permit before it runs. `None` if
+    /// no permit is needed any more.
     permits: Option<PollSemaphore>,
-    /// The bytes that arrived while a streaming call waited for its permits.
+    /// Request bytes that arrived while a streaming call was waiting for its permits.
     buffered: Vec<u8>,
     call: Arc<OpenCall>,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// Bytes of the current message that are missing, and that have arrived.
+    /// Number of bytes of the current message that are still to arrive. `received` counts the rest.
     missing: usize,
     received: usize,
-    /// Bytes counted at the moment.
+    /// Number of bytes currently charged to the connection for this request body.
     counted: usize,
-    /// Messages that have arrived completely.
+    /// Number of gRPC messages that were received completely.
     complete_messages: usize,
 }
 
@@ -263,8 +271,9 @@ impl RequestBody {
         }
     }
 
-    /// Buffers the request while its call waits, and returns only if the call must be rejected. If the bytes stayed in
-    /// HTTP/2, they would escape the memory limit, and use up the flow-control window that running calls need.
+    /// Buffers the request body while the call waits for its permits, and only returns if the call must be rejected. If
+    /// the bytes stayed in the HTTP/2 layer, they would bypass the memory limit and use up the flow-control window that
+    /// running calls need.
     async fn read_ahead(&mut self) -> Error {
         while let Some(body) = &mut self.body {
             let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await else { break };
@@ -278,11 +287,12 @@ impl RequestBody {
         std::future::pending().await
     }
 
-    /// Takes bytes that have arrived. Complete messages are decoded at once and not counted as held.
+    /// Parses the gRPC framing of newly received bytes and updates the memory accounting. Complete messages are decoded
+    /// immediately, so only a trailing partial message is charged.
     fn take(&mut self, mut piece: &[u8]) {
         let mut whole_bytes = 0;
         while !piece.is_empty() {
-            // The prefix with a message's length can be split over several pieces too.
+            // A message's length prefix can also be split across several chunks.
             if self.missing == 0 {
                 let taken = (PREFIX_BYTES - self.prefix_bytes).min(piece.len());
                 self.prefix[self.prefix_bytes..self.prefix_bytes + taken].copy_from_slice(&piece[..taken]);
@@ -318,8 +328,8 @@ impl RequestBody {
         self.count(counts);
     }
 
-    /// Whether memory is short, and the connection's other incomplete messages are a large part of the cause. Those go
-    /// on, so some always arrive.
+    /// Returns whether to reject this partially received call, because memory is low and the connection's other partial
+    /// messages are a major cause. Those other messages are kept, so some of them always complete.
     fn should_shed(&self) -> bool {
         let connection = self.call.connection();
         let memory = connection.port_memory();
@@ -330,8 +340,8 @@ impl RequestBody {
             && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
     }
 
-    /// Holds the end of a single call's body back until the call may run. Its message counts meanwhile, and it fails as not
-    /// applied if its deadline passes.
+    /// Delays the end of a single call's request body until the call has a permit to run. While the call waits, its
+    /// message is charged to the connection, and if its deadline expires it fails as not applied.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if let Some(permits) = &mut self.permits {
             let acquired = permits.poll_acquire(context);
@@ -409,8 +419,8 @@ impl Body for RequestBody {
             }
             Poll::Pending => {}
         }
-        // A call with a single message may run once the message is complete and nothing follows. A stream may run after
-        // its greeting.
+        // A call with one request message may start once that message is complete and the body has ended. A stream may
+        // start once a message follows its handshake.
         if self.complete_messages > 1 || (is_over && self.complete_messages == 1) {
             self.call.set_begun();
         }
@@ -422,10 +432,10 @@ impl Body for RequestBody {
     }
 }
 
-/// A response body whose pieces are counted once they leave it.
+/// A response body that charges each chunk to the connection's memory usage when the chunk is passed to HTTP/2.
 pub(crate) struct ResponseBody {
     body: TonicBody,
-    /// The call is open until its response body is dropped. A refused call was never open.
+    /// Keeps the call open until the response body is dropped. `None` for a rejected call, which was never opened.
     call: Option<Arc<OpenCall>>,
     monitor: Option<CallMonitor>,
 }
@@ -437,8 +447,8 @@ impl Body for ResponseBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Self { body, call: Some(call), monitor } = &mut *self else { return Poll::Ready(None) };
 
-        // An aborted connection gets no more data. Otherwise its streams would go on until its own task runs and ends
-        // them.
+        // Send no more data on an aborted connection. Otherwise its streams would keep producing until the connection's
+        // own task runs and terminates them.
         if call.connection().is_aborted() {
             return Poll::Pending;
         }
@@ -483,7 +493,7 @@ mod tests {
             memory.request_bytes() - own
         };
 
-        // A message of 3 bytes and the prefix of one of 1,000, in two pieces.
+        // A 3-byte message, followed by the prefix of a 1,000-byte message split across two chunks.
         assert_eq!(counts(&mut asked, &[0, 0, 0, 0, 3, 7, 7, 7, 0, 0]), 0);
         assert_eq!(counts(&mut asked, &[0, 3, 0xe8]), 0);
         assert_eq!(counts(&mut asked, &[7; 600]), 600);

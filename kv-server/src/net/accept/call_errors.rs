@@ -1,16 +1,17 @@
-//! Makes sure that every failed call ends before its deadline and with an `ErrorDetail` that says whether it may have
+//! Ensures that every failed call completes before its deadline, with an `ErrorDetail` that says whether it may have
 //! taken effect.
 //!
-//! Errors of the node itself carry a detail already. Errors of tonic get theirs here. A message that is too long or
-//! can't be decoded was never executed; a call that tonic ends after it took the message may have been.
+//! The node's own errors already carry a detail, and this module adds one to errors from tonic. A message that is too
+//! large or can't be decoded was never executed, but a call that tonic terminates after receiving its message may have
+//! been.
 //!
-//! A call is answered shortly before its deadline. At the deadline, the client's library would end it, and that does
-//! not know whether it took effect. For the same reason a call that is still open when its connection closes or
-//! the node stops is answered before that.
+//! A call that is still running gets an error response shortly before its deadline. Otherwise the client library would
+//! time it out, and the library can't know whether the call took effect. For the same reason, open calls get an error
+//! response before their connection closes or the node stops.
 //!
 //! Errors also take the client's gRPC retry policy (gRFC A6) into account. A publish with a deduplication id never
-//! forbids a retry. And the application sees only the last attempt's error, so a failed retry of a write has an unknown
-//! outcome.
+//! forbids a retry. A failed retry of a write reports an unknown outcome, because the application only sees the last
+//! attempt's error.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -41,25 +42,28 @@ use crate::{
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// gRPC libraries add this header when their retry policy resends a call.
 const PREVIOUS_ATTEMPTS: HeaderName = HeaderName::from_static("grpc-previous-rpc-attempts");
-/// A call is answered at least this long before its deadline, or a tenth of its time if that is less, so that the
-/// response still reaches a distant client. The node gets a deadline that is earlier by as much again, two ticks,
-/// because its own error says more.
+/// How long before its deadline an unfinished call gets a timeout response, so that the response still reaches a
+/// distant client. The margin is capped at a tenth of the call's timeout.
+///
+/// The deadline passed to the node is earlier by the same margin again (two ticks), because the node's own timeout
+/// error is more informative.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
-/// Open calls are answered this long before their connection is closed.
+/// How long before a connection is forcibly closed its open calls get an error response.
 const CLOSE_MARGIN: Duration = Duration::from_millis(100);
 
-/// Watches one call, to complete its error if it fails.
+/// Monitors one gRPC call to ensure that, if it fails, it gets a timely error response with an `ErrorDetail`.
 pub(crate) struct CallMonitor {
     closing: CancellationToken,
     call: Arc<OpenCall>,
     is_read: bool,
     is_retried_write: bool,
-    /// When the call is answered at the latest, if it has a deadline.
+    /// The latest time at which the response must be sent, if the call has a deadline.
     response_deadline: Option<Instant>,
 }
 
 impl CallMonitor {
-    /// Watches a call of one of our services, and shortens the deadline that the node sees.
+    /// Starts monitoring a call, and shortens the deadline that the node sees. Returns `None` if the call is not for
+    /// one of kv's client services.
     pub(crate) fn new<B>(closing: &CancellationToken, call: &Arc<OpenCall>, request: &mut Request<B>) -> Option<Self> {
         let path = request.uri().path();
         if !CLIENT_SERVICES.iter().any(|service| path.starts_with(service)) {
@@ -67,7 +71,7 @@ impl CallMonitor {
         }
         let method = Method::of_path(path);
         if matches!(method, Some(Method::PublishWith | Method::Execute)) {
-            // Only the handler sees whether the request has a deduplication id.
+            // Only the handler can tell whether the request has a deduplication id, so give it access to the call.
             request.extensions_mut().insert(Arc::clone(call));
         }
 
@@ -77,7 +81,8 @@ impl CallMonitor {
         Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, is_retried_write, response_deadline })
     }
 
-    /// Waits for the response, until the deadline is near or the connection is about to close.
+    /// Waits for the call's response. Returns an error response instead if the deadline is near or the connection is
+    /// about to close.
     pub(crate) async fn run(&self, response: impl Future<Output = Response<Body>>) -> Response<Body> {
         let late = async {
             match self.response_deadline {
@@ -89,7 +94,7 @@ impl CallMonitor {
             self.call.connection().until_closing().await;
             let is_stopping = self.closing.is_cancelled();
 
-            // The call may still end by itself until shortly before the connection is closed.
+            // Give the call until shortly before the connection is closed to finish normally.
             sleep(CLOSE_TIMEOUT - CLOSE_MARGIN).await;
             if is_stopping {
                 "the node is shutting down; connect to another node"
@@ -119,7 +124,7 @@ impl CallMonitor {
         response
     }
 
-    /// Adds a detail to an error that has none.
+    /// Adds an `ErrorDetail` to a gRPC error status that doesn't have one.
     pub(crate) fn add_detail(&self, headers: &mut HeaderMap) {
         if headers.get(Status::GRPC_STATUS).is_none_or(|code| code == "0")
             || headers.contains_key(Status::GRPC_STATUS_DETAILS)
@@ -132,7 +137,7 @@ impl CallMonitor {
         }
 
         let kind = match kind(status.code()) {
-            // The message itself was refused, and would be refused again.
+            // The request message itself was rejected, and a retry would be rejected too.
             v1::ErrorKind::Internal | v1::ErrorKind::Overloaded if !self.call.has_begun() => v1::ErrorKind::Invalid,
             kind => kind,
         };
@@ -147,11 +152,11 @@ impl CallMonitor {
             ..Default::default()
         };
 
-        // No library may repeat a call that may have taken effect.
+        // Client libraries must not retry a call that may have taken effect.
         let code = match (outcome, kind) {
             (v1::Outcome::Unknown, v1::ErrorKind::Timeout) => Code::DeadlineExceeded,
             (v1::Outcome::Unknown, _) => Code::Unknown,
-            // A message that is too long once it is decompressed.
+            // The message exceeded the size limit after decompression.
             (v1::Outcome::NotApplied, v1::ErrorKind::Invalid) if status.code() == Code::ResourceExhausted => {
                 Code::OutOfRange
             }
@@ -171,16 +176,17 @@ impl CallMonitor {
     }
 }
 
-/// Returns whether the client's library has sent this write before.
+/// Returns whether this call is a write that the client's gRPC library is retrying.
 pub(super) fn is_retried_write(method: Option<Method>, headers: &HeaderMap) -> bool {
     method.is_some_and(|method| method.effect() != Effect::Read) && headers.contains_key(PREVIOUS_ATTEMPTS)
 }
 
-/// Changes the outcome of a failed call to unknown. Its code and pushback stay, because retry policies depend on them.
+/// Changes the outcome in a failed call's error detail to unknown. The gRPC code and pushback are preserved, because
+/// retry policies depend on them.
 pub(super) fn set_outcome_unknown(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else { return };
     let Some(error) = from_details(status.details()).map(error_from_wire) else { return };
-    // In a session, a conflict is the stored result of the first attempt.
+    // Within a session, a conflict is the stored result of the first attempt, so the outcome is known.
     if error.kind() == ErrorKind::Conflict {
         return;
     }
@@ -191,23 +197,24 @@ pub(super) fn set_outcome_unknown(headers: &mut HeaderMap) {
     }
 }
 
-/// The time that a call has by its headers.
+/// Returns the call's timeout from its `grpc-timeout` header, if present and valid.
 pub(crate) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
     parse_timeout(headers.get(TIMEOUT)?.to_str().ok()?)
 }
 
-/// Shortens the deadline in the headers. Returns how long the call may take at most.
+/// Reduces the `grpc-timeout` header by a safety margin. Returns the time within which a response must be sent, or
+/// `None` if the call has no timeout.
 fn shorten_deadline(headers: &mut HeaderMap) -> Option<Duration> {
     let theirs = timeout_in(headers)?;
     let early = (theirs / 10).min(ANSWER_MARGIN);
     let own = theirs.saturating_sub(2 * early).min(DEADLINE_MAX);
-    // gRPC allows at most 8 digits.
+    // The `grpc-timeout` format allows at most 8 digits.
     let value = HeaderValue::from_str(&format!("{}u", own.as_micros())).ok()?;
     headers.insert(TIMEOUT, value);
     Some(theirs.saturating_sub(early))
 }
 
-/// The error kind for a bare gRPC code.
+/// Returns the error kind for a gRPC code that came without an error detail.
 fn kind(code: Code) -> v1::ErrorKind {
     match code {
         Code::DeadlineExceeded | Code::Cancelled => v1::ErrorKind::Timeout,
@@ -243,7 +250,7 @@ mod tests {
         assert_eq!(shorten_deadline(&mut HeaderMap::new()), None);
     }
 
-    /// A call of this method on a connection of its own.
+    /// Creates a monitor for a call of `method` on a new connection.
     fn call(method: &str, timeout: Option<&'static str>) -> CallMonitor {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let call = Arc::new(ConnectionState::open(&memory, None).call(0));

@@ -1,4 +1,5 @@
-//! An accepted connection. It applies the rate limits, and fails once the connection is aborted.
+//! The I/O wrapper for an accepted connection. It applies the rate limits, and fails reads and writes once the
+//! connection is aborted.
 
 use std::{
     future::poll_fn,
@@ -17,20 +18,21 @@ use super::{
 };
 use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
 
-/// Bytes that a connection may read before other tasks run. Otherwise a client that sends without a pause would occupy
-/// the event loop.
+/// Maximum number of bytes that a connection may read before it yields to other tasks. Without this, a client that
+/// sends continuously would monopolize the event loop.
 const TURN_BYTES: usize = 128 * 1024;
 
-/// An accepted connection. It holds its permit until it is dropped, and fails once it is aborted.
+/// An accepted network connection. It holds a connection permit until it is dropped, and its I/O fails once it is
+/// aborted.
 pub(crate) struct Connection {
     socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
-    /// Present at the HTTP port, which has no rate limiter.
+    /// Tracks the size of hyper's read buffer. Only set on the HTTP port, which has no rate limiter.
     read_buffer: Option<ReadBuffer>,
-    /// Bytes read since other tasks last ran.
+    /// Number of bytes read since the connection last yielded to other tasks.
     turn_bytes: usize,
-    /// The first byte, if it was looked at and is not read yet.
+    /// The connection's first byte, if it was peeked at but not yet returned by a read.
     peeked: Option<u8>,
     upload: UploadProgress,
 }
@@ -43,7 +45,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Wraps an accepted socket.
+    /// Creates a connection from an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
         let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(Arc::clone(&state)));
         Self {
@@ -57,12 +59,13 @@ impl Connection {
         }
     }
 
-    /// Its shared state.
+    /// Returns the state that the connection shares with its calls and its port.
     pub(crate) fn state(&self) -> &Arc<ConnectionState> {
         &self.state
     }
 
-    /// Waits for the first byte, which stays to be read. `None` if the connection ends before.
+    /// Waits for the connection's first byte and returns it without consuming it. Returns `None` if the connection
+    /// closes first.
     pub(crate) async fn first_byte(&mut self) -> Option<u8> {
         let mut byte = [0];
         let mut into = ReadBuf::new(&mut byte);
@@ -75,21 +78,21 @@ impl Connection {
         self.peeked
     }
 
-    /// Notes that it does not speak HTTP/2: the rate limit takes all of its bytes for data.
+    /// Records that the connection does not use HTTP/2, so that the rate limiter treats all its bytes as data.
     pub(crate) fn leave_http2(&mut self) {
         if let Some(rate_limiter) = &mut self.rate_limiter {
             rate_limiter.leave_http2();
         }
     }
 
-    /// Credits sent bytes to the rate limit for frames.
+    /// Credits the bytes of a successful write to the connection's frame rate limit.
     fn count_sent(&mut self, written: &Poll<io::Result<usize>>) {
         if let (Some(rate_limiter), Poll::Ready(Ok(bytes))) = (&mut self.rate_limiter, written) {
             rate_limiter.record_sent(*bytes);
         }
     }
 
-    /// Returns the result, or an error if it is pending and the connection was aborted.
+    /// Passes a poll result through, but turns `Pending` into an error if the connection was aborted.
     fn unless_aborted<T>(&self, context: &Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if polled.is_pending() && self.state.poll_aborted(context).is_ready() {
             return Poll::Ready(Err(io::Error::other("the node aborted the connection")));
@@ -107,7 +110,7 @@ impl AsyncRead for Connection {
             return self.unless_aborted(context, Poll::Pending);
         }
 
-        // A connection that always has bytes yields now and then, so that other tasks get to run.
+        // A connection that always has data to read must yield periodically, so that other tasks can run.
         if connection.turn_bytes >= TURN_BYTES {
             connection.turn_bytes = 0;
             context.waker().wake_by_ref();

@@ -1,8 +1,8 @@
-//! Accepts connections: limits their number and sets up their sockets.
+//! Accepts connections, limits their number and configures their sockets.
 //!
-//! An error of `accept` never ends the loop, since a server that stops accepting is down for good. A full port makes
-//! room as described in `eviction.rs`, for one new connection after the other. Each socket gets nodelay; without it a
-//! single small message is delayed by 40 ms.
+//! An `accept` error never terminates the loop, since a server that stops accepting is permanently down. A full port
+//! evicts connections as described in `eviction.rs`, handling one new connection at a time. Every socket gets
+//! `TCP_NODELAY`, without which a single small message is delayed by 40 ms.
 
 use std::{
     io,
@@ -38,27 +38,28 @@ use crate::{
     telemetry::metrics::{Metrics, PortCounters},
 };
 
-/// How long a new connection at a full port waits until an evicted one is gone. After that the new one is closed.
+/// How long a new connection to a full port waits for an evicted connection to free its slot. After this timeout, the
+/// new connection is closed.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Shortest interval between two evictions. It bounds the cost of clients that reconnect as soon as they are evicted.
-/// Meanwhile new connections wait in the kernel's queue.
+/// Minimum interval between evictions on a port. This bounds the cost of clients that reconnect as soon as they are
+/// evicted. In the meantime, new connections wait in the kernel's accept queue.
 const EVICTION_INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// A full HTTP port gives a new connection at most so long for its request, which then gets a status. Meanwhile further
-/// connections wait in the kernel's queue.
+/// Maximum time that a full HTTP port gives a new connection to send its request, and so get a status response, before
+/// evicting it. In the meantime, other new connections wait in the kernel's accept queue.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
-/// That queue takes half of a port's connections, within these bounds. Pools connect all at once, but in a flood a
-/// longer queue would delay health checks.
+/// Lower bound of the listen backlog, which is half of the port's connection limit, up to `BACKLOG_MAX`. Connection
+/// pools connect in bursts, but during a flood a longer backlog would delay health checks.
 const BACKLOG_MIN: usize = 128;
 const BACKLOG_MAX: usize = 1_024;
-/// Pause after an error of `accept`, which most likely means that the process may open no more files.
+/// Delay before retrying after an `accept` error, which most likely means that the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A port that accepts a limited number of connections.
+/// A TCP listener that limits the number of concurrent connections on its port.
 pub(crate) struct PortListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
     evictor: Arc<Evictor>,
-    /// When the next eviction is allowed.
+    /// The earliest time at which the next connection may be evicted.
     next_eviction: Instant,
     errors: LogRateLimit,
     full: LogRateLimit,
@@ -69,9 +70,10 @@ pub(crate) struct PortListener {
 }
 
 impl PortListener {
-    /// Starts to accept connections on a bound socket. `client_memory` applies to the ports for clients and for HTTP.
-    /// The port for peers has a limit of its own, so that clients can't cost a peer its connection. Must be called inside
-    /// a runtime.
+    /// Starts accepting connections on a bound socket. Must be called from within a Tokio runtime.
+    ///
+    /// `client_memory` is the memory limit of the client and HTTP ports. The peer port has its own limit, so that
+    /// client load can't cause a peer connection to be closed.
     pub(crate) fn open(
         port: Port,
         listener: StdListener,
@@ -99,12 +101,12 @@ impl PortListener {
         Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, port })
     }
 
-    /// Its limit of connections.
+    /// Returns the maximum number of concurrent connections on this port.
     pub(crate) fn connections_max(&self) -> usize {
         self.evictor.connections_max()
     }
 
-    /// Waits for the next connection.
+    /// Waits for the next connection that is admitted, and returns it with its remote address.
     pub(crate) async fn accept_next(&mut self) -> (Connection, SocketAddr) {
         loop {
             match self.listener.accept().await {
@@ -126,7 +128,8 @@ impl PortListener {
         }
     }
 
-    /// Accepts a new connection if there is room or an eviction makes some.
+    /// Admits a new connection if the port has a free slot or can evict another connection. Otherwise closes it and
+    /// returns `None`.
     async fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let Some(permit) = self.permit(from).await else {
             self.counts.refused.inc();
@@ -156,7 +159,8 @@ impl PortListener {
             sleep_until(self.next_eviction).await;
         }
 
-        // No HTTP client repeats a write whose connection was cut, so a connection gets time to ask and to leave.
+        // HTTP clients don't retry a write whose connection was closed, so give a connection time to send its request
+        // and finish.
         while is_full()
             && let Some(due) = self.first_request_deadline()
         {
@@ -178,20 +182,22 @@ impl PortListener {
         tokio::time::timeout(EVICTION_TIMEOUT, permit).await.ok()?.ok()
     }
 
-    /// When the oldest unused connection of the HTTP port has had its time, if that is yet to come.
+    /// Returns when the grace period of the HTTP port's oldest unused connection expires. Returns `None` on other
+    /// ports, or if there is no such connection or its grace period is over.
     fn first_request_deadline(&self) -> Option<Instant> {
         if self.port != Port::Http {
             return None;
         }
 
-        // Evictions need so long to turn the whole port over, so this wait does not slow them down in a flood.
+        // Evicting every connection of the port takes this long anyway, so the wait doesn't slow evictions down during
+        // a flood.
         let wait = (EVICTION_INTERVAL_MIN * self.connections_max() as u32).min(REQUEST_WAIT_MAX);
         let due = self.evictor.oldest_unused()?.idle_since() + wait;
         (due > Instant::now()).then_some(due)
     }
 }
 
-/// Closes unused connections, until the port is closed.
+/// Periodically closes unused and idle connections, until the port is closed.
 async fn sweep(evictor: Weak<Evictor>, left: IntCounter) {
     loop {
         sleep(SWEEP_INTERVAL).await;
@@ -200,10 +206,10 @@ async fn sweep(evictor: Weak<Evictor>, left: IntCounter) {
     }
 }
 
-/// Hands a bound socket to the runtime, with a queue for so many new connections.
+/// Converts a bound socket into a Tokio listener with the given listen backlog.
 pub(crate) fn listen(bound: StdListener, backlog: u32) -> io::Result<TcpListener> {
     bound.set_nonblocking(true)?;
-    // A second `listen` changes only the backlog.
+    // Calling `listen` again only changes the backlog.
     TcpSocket::from_std_stream(OwnedFd::from(bound).into()).listen(backlog)
 }
 
@@ -220,7 +226,8 @@ impl axum::serve::Listener for PortListener {
     }
 }
 
-/// Binds an address. It must be a loopback address unless `may_be_public` is set.
+/// Binds a TCP listener to `address`. Fails for a non-loopback address unless `may_be_public` is set. `what` names the
+/// port in error messages.
 pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<StdListener, Failure> {
     let listener = StdListener::bind(address).map_err(|error| {
         let (trouble, hint) = match error.kind() {
@@ -238,7 +245,7 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
             io::ErrorKind::PermissionDenied => {
                 (Trouble::Address, "; ports below 1024 need privileges: choose a higher one")
             }
-            // Errors of name resolution have no kind of their own.
+            // Name resolution errors have no dedicated `ErrorKind`.
             _ if address.parse::<SocketAddr>().is_err() => (
                 Trouble::Address,
                 "; if the host is a name, it must be one that this machine can resolve: check it, or give the address itself",
@@ -274,7 +281,8 @@ mod tests {
         let first = bind("clients", "127.0.0.1:0", false).unwrap();
         let again = bind("clients", &first.local_addr().unwrap().to_string(), false).unwrap_err();
         assert_eq!(again.trouble, Trouble::Address);
-        // 192.0.2.1 is reserved for documentation, so no machine has it. The name is too long to be looked up.
+        // 192.0.2.1 is reserved for documentation, so no machine has it. The host name below is too long for a DNS
+        // lookup.
         let elsewhere = bind("clients", "192.0.2.1:0", true).unwrap_err();
         assert!(elsewhere.message.contains("not an address of this machine"), "{elsewhere}");
         let unknown = bind("clients", &format!("{}:0", "x".repeat(64)), true).unwrap_err();

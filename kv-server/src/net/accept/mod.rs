@@ -1,11 +1,13 @@
-//! Accepts connections and serves them. A connection passes these parts in turn:
+//! Accepts and serves connections. Each connection passes through these layers in order:
 //!
-//! * [`listener`] accepts it, within the limits of its port.
-//! * [`socket`] does the handshake of TLS.
-//! * [`connection`] reads and writes it, at the allowed rate. [`upload`] notices long messages that arrive slowly.
-//!   [`read_buffer`] counts long headers at the HTTP port.
-//! * [`serve`] runs an HTTP/2 server for it, whose short writes are [`write_coalescing`]. A peer may speak frames instead.
-//! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
+//! * [`listener`] accepts it, subject to the port's limits.
+//! * [`socket`] performs the TLS handshake.
+//! * [`connection`] reads and writes it, applying rate limits. [`upload`] detects large messages that are arriving
+//!   slowly, and [`read_buffer`] accounts for large headers on the HTTP port.
+//! * [`serve`] runs an HTTP/2 server on it, with small writes batched by [`write_coalescing`]. A peer may use kv's
+//!   framed protocol instead.
+//! * [`call_accounting`] tracks the memory used by its calls, and [`call_errors`] adds error details to those that
+//!   fail.
 
 pub(crate) mod call_accounting;
 pub(crate) mod call_errors;

@@ -1,24 +1,26 @@
-//! Bounds the memory in the read buffers of the HTTP port's connections.
+//! Limits the memory used by the read buffers of the HTTP port's connections.
 //!
-//! hyper keeps a buffer of up to 408 KiB for each connection. It grows when a read fills it, and until it holds all
-//! headers of a request. So reads are kept short, and long headers count towards the memory of clients.
+//! hyper keeps a buffer of up to 408 KiB per connection. The buffer grows whenever a read fills it, and as needed to
+//! hold all headers of a request. Reads are therefore kept small, and large headers are charged to the client memory
+//! limit.
 
 use std::sync::Arc;
 
 use crate::net::limits::connection_state::ConnectionState;
 
-/// Most bytes of one read. One more would double the buffer.
+/// Maximum size of a single read, in bytes. One more byte would make hyper double its buffer.
 pub(super) const READ_BYTES_MAX: usize = 16 * 1024 - 1;
-/// So much of a buffer is the ordinary cost of a connection.
+/// Read buffer size that is treated as a connection's baseline cost and not charged to the memory limit.
 const UNCOUNTED_BYTES: usize = 2 * READ_BYTES_MAX;
 
-/// The estimated size of one connection's buffer.
+/// Estimates the size of hyper's read buffer for one connection, and charges the excess to the memory limit.
 pub(super) struct ReadBuffer {
     connection: Arc<ConnectionState>,
-    /// The connection's total of bytes that requests have taken, and the bytes that were read since that last rose.
+    /// The connection's total bytes consumed by requests, as of the last read. `read_bytes` counts the bytes read since
+    /// this total last increased.
     whole_bytes: u64,
     read_bytes: usize,
-    /// It never falls, because the buffer does not shrink.
+    /// Number of bytes charged to the connection. This never decreases, because hyper's buffer does not shrink.
     counted_bytes: usize,
 }
 

@@ -1,7 +1,7 @@
-//! Serves a port with one task for each connection.
+//! Serves a port with one task per connection.
 //!
-//! The tasks run hyper's server. tonic's can't close connections one by one, and wraps every call in layers that kv does
-//! not use.
+//! The tasks run hyper's server directly. tonic's server can't close individual connections, and wraps every call in
+//! layers that kv does not use.
 
 use std::{convert::Infallible, pin::pin, sync::Arc};
 
@@ -16,16 +16,16 @@ use super::{
 };
 use crate::net::{http2::Server, limits::eviction::CLOSE_TIMEOUT};
 
-/// A second protocol at a port.
+/// A protocol that is served on the same port as HTTP/2, and is recognized by a connection's first byte.
 #[derive(Clone)]
 pub(crate) struct OtherProtocol {
-    /// Its connections begin with this byte.
+    /// The first byte of every connection that uses this protocol.
     pub(crate) first_byte: u8,
-    /// Serves one of them. The future is dropped when the connection is to close.
+    /// Serves one connection that uses this protocol. The future is dropped when the connection should close.
     pub(crate) serve: Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
-/// Serves until `closing` is cancelled, then waits until all connections are closed.
+/// Accepts and serves connections until `closing` is cancelled, and then waits for all connections to close.
 pub(crate) async fn serve(
     server: Server,
     calls: CountedCalls,
@@ -54,12 +54,12 @@ pub(crate) async fn serve(
         });
     }
 
-    // No new connections are accepted while the others close.
+    // Stop accepting new connections while the existing ones close.
     drop((listener, open));
     let _gone = all_gone.recv().await;
 }
 
-/// Serves a connection if it speaks the other protocol, and otherwise gives it back.
+/// Serves the connection if it uses the `other` protocol. Otherwise returns it, to be served with HTTP/2.
 async fn try_other_protocol(
     other: Option<OtherProtocol>,
     mut connection: Connection,
@@ -95,7 +95,7 @@ async fn serve_one(server: Server, calls: CountedCalls, connection: Connection, 
             ended = &mut served => return ended,
         }
 
-        // The client gets a GOAWAY, and its open calls have some time to end.
+        // Send the client a GOAWAY, and give its open calls some time to finish.
         served.as_mut().graceful_shutdown();
         if let Ok(ended) = timeout(CLOSE_TIMEOUT, &mut served).await {
             return ended;

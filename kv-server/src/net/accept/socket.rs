@@ -1,10 +1,11 @@
-//! The bytes of an accepted connection, decrypted if it speaks TLS.
+//! The byte stream of an accepted connection, decrypted if it uses TLS.
 //!
-//! The handshake runs in the connection's own task, at its first read or write. So a caller that stalls holds up nobody
-//! else, and is closed like any connection without a call. A caller without TLS gets through even where TLS is required:
-//! `access` then refuses its calls, with a sentence that it can read.
+//! The TLS handshake runs in the connection's own task, on the first read or write. A stalled client therefore blocks
+//! nobody else, and is closed like any other connection that makes no call. A plaintext client can connect even where
+//! TLS is required. `access` then rejects its calls with an error message that the client can read.
 //!
-//! Each port gives handshakes about a quarter of the node's time, and refuses one that has waited too long.
+//! Each port limits handshakes to about a quarter of the node's time, and rejects a handshake that has been queued for
+//! too long.
 
 use std::{
     future::poll_fn,
@@ -39,43 +40,45 @@ use crate::{
     telemetry::metrics::SocketCounters,
 };
 
-/// The first byte of a TLS handshake. No HTTP begins with it.
+/// The first byte of a TLS handshake. No HTTP connection starts with this byte.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// Shortest time between the beginnings of two handshakes at a port, so that the node's turns go on between them.
+/// Minimum interval between starting two TLS handshakes on a port, so that the event loop gets to run between them.
 const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// Before a handshake, a port also rests so many times the CPU time that those before it took. So they take about a quarter of
-/// the loop at most, with any kind of key and on any machine.
+/// Before each TLS handshake, a port also pauses for this multiple of the CPU time that the preceding handshakes used.
+/// This limits handshakes to about a quarter of the event loop's time, regardless of key type and hardware.
 const HANDSHAKE_DELAY_FACTOR: u64 = 4;
-/// Longest such rest.
+/// Maximum pause before a TLS handshake that is added for the CPU time of earlier handshakes.
 const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(50);
-/// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
-/// would work only for clients that have gone.
+/// Maximum time that a TLS handshake may be queued before it is rejected. Clients time out after 2 s, so with a longer
+/// queue the node would only do work for clients that have already left.
 const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same at the HTTP port. Its clients wait longer, and a pool opens many connections at once.
+/// Maximum time that a TLS handshake on the HTTP port may be queued before it is rejected. HTTP clients wait longer
+/// than gRPC clients, and connection pools open many connections concurrently.
 const HTTP_HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A stream of bytes in both directions.
+/// A bidirectional asynchronous byte stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Opens the sockets of one port.
+/// Sets up the accepted sockets of one port, performing and rate-limiting their TLS handshakes.
 pub(crate) struct SocketAcceptor {
     port: Port,
     tls: Option<Arc<NodeTls>>,
-    /// When the next handshake may begin.
+    /// The earliest time at which the next TLS handshake may start.
     next: Mutex<Instant>,
-    /// CPU time of handshakes since the last rest, in microseconds.
+    /// CPU time spent on TLS handshakes since the last pause, in microseconds.
     spent_micros: AtomicU64,
     counts: SocketCounters,
     failures: LogRateLimit,
     hang_ups: LogRateLimit,
 }
 
-/// The socket of a connection.
+/// The socket of an accepted connection, which is either plaintext or TLS. The handshake runs on first use.
 pub(crate) struct Socket {
     phase: Phase,
-    /// Present at a node without TLS, until the first bytes have come.
+    /// Used to report a client that attempts TLS on a node without TLS. Only set on such a node, until the first bytes
+    /// arrive.
     tls_detector: Option<Arc<SocketAcceptor>>,
 }
 
@@ -87,7 +90,7 @@ enum Phase {
 
 struct OpenStream {
     stream: Box<dyn Stream>,
-    /// Counts a connection without TLS while it is open.
+    /// For a plaintext connection, the gauge of open plaintext connections, which is decremented on drop.
     plain: Option<Gauge>,
 }
 
@@ -100,7 +103,7 @@ impl Drop for OpenStream {
 }
 
 impl SocketAcceptor {
-    /// Must be called inside a runtime.
+    /// Creates the socket acceptor for a port. Must be called from within a Tokio runtime.
     pub(crate) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
         Arc::new(Self {
             port,
@@ -113,7 +116,8 @@ impl SocketAcceptor {
         })
     }
 
-    /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
+    /// Wraps an accepted TCP stream in a `Socket`. The caller's credentials are stored in `state` before the socket
+    /// returns any data.
     pub(crate) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
         let opener = Arc::clone(self);
         let state = Arc::clone(state);
@@ -134,7 +138,7 @@ impl SocketAcceptor {
     }
 
     async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<OpenStream> {
-        // A peek leaves the byte in the socket, for TLS or the plain protocol to read.
+        // Peek, so that the byte stays in the socket for TLS or the plaintext protocol to read.
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -155,7 +159,7 @@ impl SocketAcceptor {
             Port::Peers => &keys.for_peers,
             Port::Http => &keys.for_http,
         };
-        // Boxed, so that a connection that waits does not hold the memory of a handshake.
+        // Box the future, so that a queued connection does not hold the memory for a handshake.
         let mut accepting = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream));
         let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
         let stream = accepted.inspect_err(|error| match tls_error(error) {
@@ -169,7 +173,7 @@ impl SocketAcceptor {
         Ok(OpenStream { stream: Box::new(stream), plain: None })
     }
 
-    /// Waits until a handshake may begin.
+    /// Waits until the port's rate limit allows another TLS handshake to start.
     async fn wait_for_handshake_slot(&self) {
         let mut next = self.next.lock().await;
         let spent = self.spent_micros.swap(0, Ordering::Relaxed);
@@ -185,7 +189,8 @@ impl SocketAcceptor {
         result
     }
 
-    /// No warning: a client that has its answer from another node also hangs up.
+    /// Records that the remote end disconnected during the TLS handshake. This is not logged as a warning, because
+    /// clients also disconnect after getting their response from another node.
     fn record_hang_up(&self, state: &ConnectionState) {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.hang_ups.check() {
@@ -205,7 +210,7 @@ impl SocketAcceptor {
 }
 
 impl Socket {
-    /// Completes the handshake, and then polls the stream with `work`.
+    /// Drives the TLS handshake to completion if it is still in progress, and then polls the stream with `work`.
     pub(crate) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -220,7 +225,7 @@ impl Socket {
         }
     }
 
-    /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
+    /// Inspects the first bytes read from a connection, and reports a client that attempts TLS on a node without TLS.
     pub(crate) fn detect_unexpected_tls(&mut self, bytes: &[u8], state: &ConnectionState) {
         if let Some(opener) = self.tls_detector.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)

@@ -1,18 +1,19 @@
-//! Notices that a long message is arriving slowly.
+//! Detects that a large message is arriving slowly.
 //!
-//! Its sender can't see that, because buffers on the way have taken the whole message at once. Without a sign of
-//! progress it would take the node for frozen, and send the message again.
+//! The sender can't observe this, because buffers along the way accept the whole message immediately. Without progress
+//! notifications, it would conclude that the node is frozen and resend the message.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The least time between two signs of progress. A client bears five times as much silence.
+/// Minimum interval between upload progress notifications. A client tolerates five times this interval without a
+/// message from the node.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// Fewer bytes are no progress. They may be pings.
+/// Minimum number of received bytes that counts as upload progress. Fewer bytes may just be pings.
 const PROGRESS_BYTES_MIN: usize = 1_024;
 
-/// The bytes that a connection has read since its last complete message or sign of progress.
+/// Tracks how many bytes a connection has read since its last complete message or progress notification.
 #[derive(Default)]
 pub(super) struct UploadProgress {
     whole_bytes: u64,
@@ -21,7 +22,8 @@ pub(super) struct UploadProgress {
 }
 
 impl UploadProgress {
-    /// Counts a read. `whole_bytes` is the connection's total of complete messages. Returns whether a sign is due.
+    /// Records a read of `bytes` bytes, and returns whether a progress notification is due. `whole_bytes` is the total
+    /// size of the complete messages received on the connection.
     pub(super) fn record_read(&mut self, bytes: usize, whole_bytes: u64) -> bool {
         if whole_bytes != self.whole_bytes {
             *self = Self { whole_bytes, ..Self::default() };

@@ -1,9 +1,9 @@
-//! Gathers the short writes of a connection into one system call.
+//! Coalesces a connection's small writes into one system call.
 //!
-//! HTTP/2 writes and flushes each data frame of more than a few hundred bytes by itself. So every single get of such a
-//! value would cost a system call, a packet and a TLS record.
+//! The HTTP/2 library writes and flushes each data frame of more than a few hundred bytes separately. Without
+//! coalescing, every single get of such a value would cost a system call, a packet and a TLS record.
 //!
-//! Invariant: no byte waits for a later event. The connection's task sends the gathered bytes at the end of each poll.
+//! Invariant: buffered bytes never wait for a later event. The connection's task sends them at the end of each poll.
 
 use std::{
     future::poll_fn,
@@ -17,10 +17,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::support::locks::lock;
 
-/// Most gathered bytes. A further write waits until they are sent.
+/// Maximum number of bytes to coalesce. A write that would exceed this waits until the buffered bytes are sent.
 const COALESCED_BYTES_MAX: usize = 16 * 1024;
 
-/// A stream whose flush is put off to the end of the task's poll.
+/// A stream that buffers small writes and defers flushing them until the end of the task's current poll.
 pub(super) struct CoalescingStream<S>(Arc<Mutex<Buffered<S>>>);
 
 struct Buffered<S> {
@@ -28,8 +28,8 @@ struct Buffered<S> {
     unsent: Vec<u8>,
 }
 
-/// Runs `work` on a stream, until it ends or the gathered bytes can't be sent. To be sure that its last bytes leave,
-/// `work` must shut the stream down.
+/// Runs `work` on a write-coalescing wrapper of `stream`, until it completes or the buffered bytes can't be sent.
+/// `work` must shut the stream down to guarantee that its final bytes are sent.
 pub(super) async fn coalesce_writes<S: AsyncWrite + Unpin, F: Future>(
     stream: S,
     work: impl FnOnce(CoalescingStream<S>) -> F,
@@ -53,7 +53,7 @@ impl<S: AsyncWrite + Unpin> Buffered<S> {
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            // This frees the buffer, so an idle connection has none.
+            // Reallocating frees the buffer once it is empty, so an idle connection holds no memory here.
             self.unsent = self.unsent[written..].to_vec();
         }
         Pin::new(&mut self.stream).poll_flush(context)

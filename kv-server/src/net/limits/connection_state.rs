@@ -1,5 +1,5 @@
-//! State of one connection, shared between its socket, its calls and its port: whether it is in use, whether it is
-//! closing, and how much memory it holds.
+//! Per-connection state, shared by the connection's socket, its calls and its port: whether the connection is in use,
+//! whether it is closing, and how much memory it holds.
 
 use std::{
     net::SocketAddr,
@@ -31,57 +31,63 @@ use crate::{
     support::locks::lock,
 };
 
-/// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
+/// Estimated memory cost of an open call in bytes, excluding its headers: its task, stream and buffers.
 const CALL_BYTES: usize = 4 * 1024;
-/// The first and the longest pause between two looks for room. Only one get of a connection looks.
+/// Initial backoff between checks for free memory, which doubles up to `MEMORY_BACKOFF_MAX`. Only one get per
+/// connection polls at a time.
 const MEMORY_BACKOFF_MIN: Duration = Duration::from_millis(1);
 const MEMORY_BACKOFF_MAX: Duration = Duration::from_millis(50);
-/// Maximum number of a connection's scans that open their own snapshots concurrently: half of a user's limit.
+/// Maximum number of concurrent scans per connection that open their own snapshot. This is half of the per-user
+/// snapshot limit.
 const SNAPSHOT_SCANS_MAX: usize = 128;
 
-/// State of one connection, shared between its socket, its calls and the port.
+/// The state of one accepted connection, shared by its socket, its calls and its port.
 pub(crate) struct ConnectionState {
     port: Arc<PortMemory>,
     from: Option<SocketAddr>,
     credentials: OnceLock<Credentials>,
-    /// Response bytes given to the connection and not sent yet.
+    /// Number of response bytes that were passed to the connection but not sent yet.
     held_bytes: AtomicUsize,
-    /// The part of them that answers single calls. A paused watch must not hold up the gets beside it.
+    /// Number of unsent or reserved response bytes that belong to single (non-streaming) calls. They are tracked
+    /// separately so that a paused watch doesn't block gets on the same connection.
     answer_bytes: AtomicUsize,
-    /// The queue of its gets whose values have found no room.
+    /// Queues the connection's gets that are waiting for memory for their values.
     waiting_gets: tokio::sync::Mutex<()>,
-    /// The queue of its scans that have not started yet.
+    /// Queues the connection's scans that are waiting to start.
     waiting_scans: tokio::sync::Mutex<()>,
-    /// Bytes of open calls and incomplete messages.
+    /// Memory used by the connection's open calls and partially received messages, in bytes.
     request_bytes: AtomicUsize,
-    /// The part of incomplete messages alone.
+    /// Memory used by the connection's partially received messages, in bytes. Also included in `request_bytes`.
     partial_bytes: AtomicUsize,
-    /// Bytes of messages that have arrived completely.
+    /// Total size of all messages that were received completely on this connection, in bytes.
     whole_bytes: AtomicU64,
     opened: Instant,
-    /// Calls made so far, and those that are open.
+    /// Total number of calls made on this connection.
     calls: AtomicU64,
     calls_open: AtomicUsize,
     streaming_calls: AtomicUsize,
-    /// Permits for single writes. Further ones wait here, where the shards would refuse them.
+    /// Limits the connection's concurrent single writes. Excess writes wait here rather than being rejected by the
+    /// shards.
     pub(crate) running_writes: Arc<Semaphore>,
-    /// Permits for single reads other than gets, and for claims that don't wait. They bound the number of unsent responses.
+    /// Limits the connection's concurrent single reads other than gets, and its queue claims that don't wait. This
+    /// bounds the number of unsent responses.
     pub(crate) running_reads: Arc<Semaphore>,
-    /// Permits for all streaming calls.
+    /// Limits the connection's total number of concurrent streaming calls.
     pub(crate) streams: Arc<PermitQueue>,
-    /// Permits for the streaming calls that don't count towards the port's limit.
+    /// Permits for the connection's guaranteed allowance of streaming calls, which don't count towards the port's
+    /// limit.
     pub(crate) first_streams: Arc<PermitQueue>,
-    /// Permits for scans that open a snapshot.
+    /// Limits the connection's concurrent scans that open their own snapshot.
     pub(crate) snapshot_scans: Arc<PermitQueue>,
-    /// Time from opening the connection to the end of its last call.
+    /// When the connection's last call finished, in nanoseconds since the connection was opened.
     idle_nanos: AtomicU64,
-    /// The batch streams of the connection; each has a queue.
+    /// The response queues of the connection's batch streams, one per stream.
     queues: Mutex<Vec<Weak<dyn StreamQueue>>>,
-    /// It has sent HTTP/2 frames, so that it understands a GOAWAY.
+    /// Whether the remote end has sent HTTP/2 frames, and so understands a GOAWAY.
     speaks_http2: AtomicBool,
-    /// Its permits of the port's limits.
+    /// The permits that this connection holds against the port's limits.
     permits: Mutex<Vec<OwnedSemaphorePermit>>,
-    /// Its place in the node's queue of scans. It has one, however many scans it opens.
+    /// The connection's single slot in the node's scan queue, shared by all its scans.
     pub(crate) scan_slot: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
     is_aborted: AtomicBool,
@@ -89,7 +95,7 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    /// A new connection, which counts towards the memory of its port.
+    /// Creates the state for a new connection, and registers it with its port's memory accounting.
     pub(crate) fn open(port: &Arc<PortMemory>, from: Option<SocketAddr>) -> Arc<Self> {
         let connection = Arc::new(Self {
             port: Arc::clone(port),
@@ -124,42 +130,42 @@ impl ConnectionState {
         connection
     }
 
-    /// The memory account of its port.
+    /// Returns the memory accounting of the connection's port.
     pub(crate) fn port_memory(&self) -> &Arc<PortMemory> {
         &self.port
     }
 
-    /// The client's address, if known.
+    /// Returns the connection's remote address, if known.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.from
     }
 
-    /// The proof that the caller has given of who it is; `None` before the handshake.
+    /// Returns the credentials that the remote end presented, or `None` before the handshake.
     pub(crate) fn credentials(&self) -> Option<&Credentials> {
         self.credentials.get()
     }
 
-    /// Notes the result of the handshake.
+    /// Stores the credentials established by the handshake. Later calls have no effect.
     pub(crate) fn set_credentials(&self, credentials: Credentials) {
         self.credentials.get_or_init(|| credentials);
     }
 
-    /// Whether a call was ever made on it.
+    /// Returns whether any call was ever made on this connection.
     pub(crate) fn has_called(&self) -> bool {
         self.calls.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether no call is open on it.
+    /// Returns whether the connection has no open calls.
     pub(crate) fn is_idle(&self) -> bool {
         self.calls_open.load(Ordering::Relaxed) == 0
     }
 
-    /// When its last call ended, or when it was opened if there was none.
+    /// Returns when the connection's last call finished, or when the connection was opened if no call has finished yet.
     pub(crate) fn idle_since(&self) -> Instant {
         self.opened + Duration::from_nanos(self.idle_nanos.load(Ordering::Relaxed))
     }
 
-    /// Registers a call with headers of this length.
+    /// Registers a new open call whose headers take `header_bytes`, and charges its memory to the connection.
     pub(crate) fn call(self: &Arc<Self>, header_bytes: usize) -> OpenCall {
         self.calls.fetch_add(1, Ordering::Relaxed);
         self.calls_open.fetch_add(1, Ordering::Relaxed);
@@ -177,39 +183,40 @@ impl ConnectionState {
         }
     }
 
-    /// Its open calls that are [streaming](OpenCall::streaming).
+    /// Returns the number of open [streaming](OpenCall::streaming) calls on this connection.
     pub(crate) fn streaming_calls(&self) -> usize {
         self.streaming_calls.load(Ordering::Relaxed)
     }
 
-    /// Its other open calls.
+    /// Returns the number of open non-streaming calls on this connection.
     pub(crate) fn single_calls(&self) -> usize {
         self.calls_open.load(Ordering::Relaxed).saturating_sub(self.streaming_calls())
     }
 
-    /// Received bytes of incomplete messages.
+    /// Returns the number of bytes held for partially received messages.
     pub(crate) fn partial_bytes(&self) -> usize {
         self.partial_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of messages that have arrived completely so far.
+    /// Returns the total size of all messages that were received completely on this connection.
     pub(crate) fn whole_bytes(&self) -> u64 {
         self.whole_bytes.load(Ordering::Relaxed)
     }
 
-    /// Adds to the bytes of complete messages.
+    /// Adds `bytes` to the connection's total of completely received message bytes.
     pub(crate) fn count_complete(&self, bytes: usize) {
         self.whole_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Changes the count of incomplete messages from `before` bytes to `now`.
+    /// Updates the memory charged for a partially received message from `before` to `now` bytes.
     pub(crate) fn count_partial(&self, before: usize, now: usize) {
         self.partial_bytes.fetch_add(now.saturating_sub(before), Ordering::Relaxed);
         self.partial_bytes.fetch_sub(before.saturating_sub(now), Ordering::Relaxed);
         self.count_requests(before, now);
     }
 
-    /// Changes the count of requests.
+    /// Updates a request's memory charge from `before` to `now` bytes, and enforces the port's memory limit if the
+    /// charge grew.
     fn count_requests(&self, before: usize, now: usize) {
         let (more, less) = (now.saturating_sub(before), before.saturating_sub(now));
         self.request_bytes.fetch_add(more, Ordering::Relaxed);
@@ -220,36 +227,37 @@ impl ConnectionState {
         }
     }
 
-    /// Registers a batch stream.
+    /// Registers the response queue of a batch stream on this connection.
     pub(crate) fn add_stream(&self, queue: Weak<dyn StreamQueue>) {
         let mut queues = lock(&self.queues);
         queues.retain(|queue| queue.strong_count() > 0);
         queues.push(queue);
     }
 
-    /// Has its batch streams tell the client that a long message is still arriving.
+    /// Makes the connection's batch streams notify the client that a large message is still being received.
     pub(crate) fn report_progress(&self) {
         let queues: Vec<_> = lock(&self.queues).iter().filter_map(Weak::upgrade).collect();
         queues.iter().for_each(|queue| queue.report_progress());
     }
 
-    /// Counts queued bytes. It closes nothing, since the caller holds the queue's lock: see
-    /// [`PortMemory::enforce_limit`].
+    /// Charges queued response bytes to the port. This never closes a connection, because the caller holds the queue's
+    /// lock. See [`PortMemory::enforce_limit`].
     pub(crate) fn add_queued(&self, bytes: usize) {
         self.port.add_responses(bytes);
     }
 
-    /// Queued bytes were given to the connection or dropped.
+    /// Releases the charge for queued response bytes that were passed to the connection or dropped.
     pub(crate) fn remove_queued(&self, bytes: usize) {
         self.port.remove_responses(bytes);
     }
 
-    /// Whether a single call may be answered with a value of this length now.
+    /// Returns whether there is currently enough memory to respond to a single call with a value of `bytes` bytes.
     pub(crate) fn admits_value(&self, bytes: usize) -> bool {
         self.port.admits_value(bytes, self.answer_bytes.load(Ordering::Relaxed))
     }
 
-    /// Waits behind the connection's earlier gets until it may, and keeps that room.
+    /// Reserves memory for a get's value of `bytes` bytes. Waits behind the connection's earlier gets, and then until
+    /// enough memory is available.
     pub(crate) async fn reserve_value(&self, bytes: usize) -> Reservation<'_> {
         let _first = self.waiting_gets.lock().await;
         let mut pause = MEMORY_BACKOFF_MIN;
@@ -263,15 +271,15 @@ impl ConnectionState {
         Reservation { connection: self, bytes }
     }
 
-    /// Waits until the connection's unsent streaming responses leave memory for another scan. Later scans wait until the
-    /// returned guard is dropped.
+    /// Waits until the connection's unsent streaming responses leave enough memory for another scan. Later scans on the
+    /// connection wait until the returned guard is dropped.
     pub(crate) async fn admit_scan(&self) -> MutexGuard<'_, ()> {
         let first = self.waiting_scans.lock().await;
         let mut pause = MEMORY_BACKOFF_MIN;
         loop {
             let unsent = self.held_bytes().saturating_sub(self.answer_bytes.load(Ordering::Relaxed));
-            // The client may need this scan before it resumes its paused ones, as when it merges them. So after a short
-            // wait, scans start one by one up to a higher limit.
+            // The client may need this scan before it resumes its paused ones, for example to merge them. So after a
+            // short wait, start scans one at a time, up to a higher limit.
             let headroom = if pause < MEMORY_BACKOFF_MAX { unsent } else { unsent.min(self.port.bytes_max() / 8) };
             if unsent < LARGE_MESSAGE_BYTES || !self.port.is_near_limit_with(headroom) {
                 return first;
@@ -281,58 +289,58 @@ impl ConnectionState {
         }
     }
 
-    /// Response bytes that it was given and has not sent yet.
+    /// Returns the number of response bytes that were passed to the connection but not sent yet.
     pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes.load(Ordering::Relaxed)
     }
 
-    /// Notes that HTTP/2 frames have arrived.
+    /// Records that HTTP/2 frames were received on this connection.
     pub(crate) fn set_speaks_http2(&self) {
         self.speaks_http2.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it speaks HTTP/2 and understands a GOAWAY.
+    /// Returns whether the remote end uses HTTP/2, and so understands a GOAWAY.
     pub(crate) fn speaks_http2(&self) -> bool {
         self.speaks_http2.load(Ordering::Relaxed)
     }
 
-    /// Replaces its permits, which frees the old ones.
+    /// Replaces all permits held by the connection with `permit`, releasing the old ones.
     pub(crate) fn set_permit(&self, permit: Option<OwnedSemaphorePermit>) {
         *lock(&self.permits) = permit.into_iter().collect();
     }
 
-    /// Keeps a further permit until the connection ends.
+    /// Adds a permit that is held until the connection closes.
     pub(crate) fn add_permit(&self, permit: OwnedSemaphorePermit) {
         lock(&self.permits).push(permit);
     }
 
-    /// Closes the connection in order: it takes no new calls, and open calls have some time to end.
+    /// Starts a graceful shutdown of the connection. It accepts no new calls, and open calls get some time to finish.
     pub(crate) fn close(&self) {
         self.closing.cancel();
     }
 
-    /// Waits until the connection is told to close.
+    /// Waits until a graceful shutdown of the connection starts.
     pub(crate) async fn until_closing(&self) {
         self.closing.cancelled().await;
     }
 
-    /// Whether it is closing or aborted.
+    /// Returns whether the connection is shutting down or was aborted.
     pub(crate) fn is_closing(&self) -> bool {
         self.is_aborted() || self.closing.is_cancelled()
     }
 
-    /// Ready once the connection is aborted. Wakes the task when that happens.
+    /// Returns `Ready` if the connection was aborted, and otherwise registers the task to be woken when it is.
     pub(crate) fn poll_aborted(&self, context: &Context<'_>) -> Poll<()> {
         self.waker.register(context.waker());
         if self.is_aborted.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Whether it was aborted.
+    /// Returns whether the connection was aborted.
     pub(crate) fn is_aborted(&self) -> bool {
         self.is_aborted.load(Ordering::Acquire)
     }
 
-    /// Aborts the connection.
+    /// Aborts the connection, which makes its pending reads and writes fail.
     pub(crate) fn abort(&self) {
         self.is_aborted.store(true, Ordering::Release);
         self.waker.wake();
@@ -359,12 +367,13 @@ impl MemoryConsumer for ConnectionState {
     }
 }
 
-/// An open call. It ends when this is dropped.
+/// Tracks an in-flight call on a connection. Dropping it marks the call as finished and releases its memory charge.
 pub(crate) struct OpenCall {
     connection: Arc<ConnectionState>,
     bytes: usize,
     has_begun: AtomicBool,
-    /// Set for a publish with a deduplication id, which the client may retry after an unknown outcome.
+    /// Whether the call is a publish with a deduplication id, which the client may safely retry after an unknown
+    /// outcome.
     pub(crate) is_idempotent: AtomicBool,
     is_streaming: bool,
     has_one_response: bool,
@@ -372,15 +381,16 @@ pub(crate) struct OpenCall {
     running_permit: OnceLock<Arc<OwnedSemaphorePermit>>,
 }
 
-/// The permits of a client's streaming call.
+/// The concurrency permits held by a client's streaming call.
 pub(crate) struct StreamPermits {
-    /// From [`ConnectionState::streams`] and [`ConnectionState::first_streams`].
+    /// The permits acquired from [`ConnectionState::streams`] and [`ConnectionState::first_streams`], in that order.
     pub(crate) of_connection: [Option<QueuePermit>; 2],
     pub(crate) _of_port: Option<OwnedSemaphorePermit>,
 }
 
 impl OpenCall {
-    /// Marks a call that may stay open for long. If it has only one response, that counts like the response to a get.
+    /// Marks this call as a streaming call, which may stay open for a long time. If `has_one_response` is set, its
+    /// response is accounted for like that of a get.
     pub(crate) fn streaming(mut self, has_one_response: bool) -> Self {
         self.connection.streaming_calls.fetch_add(1, Ordering::Relaxed);
         self.is_streaming = true;
@@ -388,23 +398,25 @@ impl OpenCall {
         self
     }
 
-    /// Keeps the permits of a streaming call until its last response is sent, which frees its HTTP/2 stream.
+    /// Holds a streaming call's permits until its last response is sent, which is when its HTTP/2 stream is freed.
     pub(crate) fn keep_stream_permits(&self, permits: StreamPermits) {
         self.stream_permits.get_or_init(|| Arc::new(permits));
     }
 
-    /// Records that this streaming call waits for no event: see [`QueuePermit::set_finite`].
+    /// Records that this streaming call will finish without waiting for an external event. See
+    /// [`QueuePermit::set_finite`].
     pub(crate) fn set_finite(&self) {
         let permits = self.stream_permits.get().into_iter().flat_map(|permits| &permits.of_connection);
         permits.flatten().for_each(QueuePermit::set_finite);
     }
 
-    /// Keeps the permit of a running call until its response is sent, because that response may be large.
+    /// Holds a single call's concurrency permit until its response is sent, because the response may be large.
     pub(crate) fn keep_running_permit(&self, permit: OwnedSemaphorePermit) {
         self.running_permit.get_or_init(|| Arc::new(permit));
     }
 
-    /// Returns the same bytes of its response, which count for as long as the connection holds them.
+    /// Wraps a chunk of this call's response so that it is charged to the connection, and keeps the call's permits,
+    /// until the chunk is dropped.
     pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(HeldBytes {
             _unread: UnreadCharge::of_kind(Some(&self.connection), bytes.len(), self.has_one_response),
@@ -414,17 +426,17 @@ impl OpenCall {
         })
     }
 
-    /// The state of its connection.
+    /// Returns the state of the connection that this call runs on.
     pub(crate) fn connection(&self) -> &Arc<ConnectionState> {
         &self.connection
     }
 
-    /// The request has arrived completely and may be executed from now on.
+    /// Records that the request was received completely, so it may be executed from now on.
     pub(crate) fn set_begun(&self) {
         self.has_begun.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the request may have been executed.
+    /// Returns whether the request may have been executed.
     pub(crate) fn has_begun(&self) -> bool {
         self.has_begun.load(Ordering::Relaxed)
     }
@@ -441,7 +453,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// Room for the value of a get, until this is dropped.
+/// Memory reserved for the value in a get response. Released on drop.
 pub(crate) struct Reservation<'a> {
     connection: &'a ConnectionState,
     bytes: usize,
@@ -454,7 +466,8 @@ impl Drop for Reservation<'_> {
     }
 }
 
-/// Memory that the node holds for a client. It counts as unread responses until this is dropped.
+/// Memory that the node holds on behalf of a client. It counts towards the limit on unread responses until this value
+/// is dropped.
 pub(crate) struct UnreadCharge {
     connection: Option<Arc<ConnectionState>>,
     bytes: usize,
@@ -462,7 +475,7 @@ pub(crate) struct UnreadCharge {
 }
 
 impl UnreadCharge {
-    /// Counts so many bytes for a connection, if there is one.
+    /// Charges `bytes` to `connection` as unread responses. Nothing is charged if `connection` is `None`.
     pub(crate) fn new(connection: Option<&Arc<ConnectionState>>, bytes: usize) -> Self {
         Self::of_kind(connection, bytes, false)
     }
@@ -473,12 +486,13 @@ impl UnreadCharge {
         unread
     }
 
-    /// The bytes that it counts.
+    /// Returns the number of bytes currently charged.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Counts so many bytes from now on. Above the port's limit, the connection that holds the most is closed.
+    /// Changes the charge to `bytes`. If this exceeds the port's memory limit, the connection that holds the most
+    /// memory is closed.
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(connection) = &self.connection else { return };
@@ -504,7 +518,8 @@ impl Drop for UnreadCharge {
     }
 }
 
-/// Response bytes given to a connection. They are dropped once they are sent or the connection is closed.
+/// A chunk of response bytes that was passed to a connection, along with its memory charge and permits. Dropped once
+/// the bytes are sent or the connection is closed.
 struct HeldBytes {
     bytes: Bytes,
     _unread: UnreadCharge,

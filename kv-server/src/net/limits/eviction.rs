@@ -1,25 +1,26 @@
-//! Decides which connections are closed when a port is full.
+//! Decides which connections to evict when a port is full.
 //!
-//! Invariant: nobody can block a port by holding connections. A full port makes room for a new connection in this
-//! order:
+//! Invariant: no client can block a port by holding connections open. To admit a new connection, a full port evicts, in
+//! order of preference:
 //!
 //! 1. the oldest connection that never made a call;
-//! 2. the connections that have been without an open call for the longest time;
-//! 3. if one address holds more than half of the port, the oldest of its connections, but only for a new connection
-//!    from another address.
+//! 2. the connections that have been idle the longest;
+//! 3. if one address holds more than half of the port's connections, those of its connections that have gone longest
+//!    without finishing a call, but only for a new connection from a different address.
 //!
-//! If none of these exists, the new connection is closed at once, and its client tries another node.
+//! If there is no such connection, the new connection is closed immediately, and its client tries another node.
 //!
-//! A connection that makes no call for a while after it was opened is closed even if there is room: half a handshake,
-//! endless headers, a scanner. A connection that was used may be idle for as long as it answers keepalive pings. The
-//! HTTP port has no pings, so it limits that time too.
+//! A connection that makes no call soon after it is opened is closed even if the port is not full. This covers
+//! incomplete handshakes, endless headers and port scanners. A connection that has made a call may stay idle for as
+//! long as it responds to keepalive pings. The HTTP port has no pings, so it also has an idle timeout.
 //!
-//! Connections that speak HTTP/2 get a GOAWAY first. A call that is being sent at that moment is either served or sent
-//! again elsewhere, so none is lost. The permit is free at once, and the connection has [`CLOSE_TIMEOUT`] to end. Other
-//! connections are closed immediately, and so are all once too many are closing.
+//! HTTP/2 connections are sent a GOAWAY first. A call that is being sent at that moment is either served or retried
+//! elsewhere, so no call is lost. The connection's permit is released immediately, and the connection has
+//! [`CLOSE_TIMEOUT`] to finish. Other connections are aborted immediately, as are HTTP/2 connections if too many are
+//! already closing.
 //!
-//! *Limitation*: clients are told apart by address only. All clients behind one NAT count as one address; they keep at
-//! least half of a port.
+//! *Limitation*: clients are distinguished only by IP address. All clients behind one NAT count as one address, and
+//! together keep at least half of a port's connections.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -32,51 +33,53 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{net::limits::connection_state::ConnectionState, support::locks::lock};
 
-/// Part of a full port that is closed at once when every connection was used, so that not every new connection has to
-/// search for one.
+/// When a full port has no unused connection, it evicts its connection limit divided by this number in one batch, so
+/// that not every new connection has to search for a victim.
 const EVICTION_DIVISOR: usize = 256;
-/// Interval at which connections without a call are looked for.
+/// Interval between sweeps for connections that exceeded their first-call or idle timeout.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for a connection to end its open calls after a GOAWAY. After that it is closed.
+/// Grace period for a connection's open calls to finish after a GOAWAY. The connection is then closed.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that are closing do not count towards the port's limit. There may be an eighth as many of them as the
-/// port allows, and at most this many. Beyond it, connections are closed immediately.
+/// Maximum number of connections per port that may be closing gracefully at the same time, further capped at an eighth
+/// of the port's connection limit. They don't count towards that limit. Any additional connections are closed
+/// immediately.
 const CLOSING_MAX: usize = 128;
 
-/// Limits of a port.
+/// The connection limit and timeouts of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PortLimits {
-    /// Connections at a time. At this limit old ones are closed or new ones refused.
+    /// Maximum number of concurrent connections. At the limit, existing connections are evicted or new ones are
+    /// rejected.
     pub(crate) connections_max: usize,
-    /// Time until a connection must have made its first call. After that it is closed.
+    /// Time within which a new connection must make its first call, or it is closed.
     pub(crate) first_call_timeout: Duration,
-    /// Time between the end of a call and the next one, if it is limited. After that the connection is closed.
+    /// Maximum idle time between calls before a connection is closed, or `None` for no limit.
     pub(crate) idle_timeout: Option<Duration>,
 }
 
-/// The connections of a port.
+/// Tracks a port's connections, and closes those that time out or must be evicted for new ones.
 pub(crate) struct Evictor {
     limits: PortLimits,
-    /// In the order in which they were opened.
+    /// The port's connections, oldest first.
     list: Mutex<VecDeque<Weak<ConnectionState>>>,
-    /// Permits for connections that are closing.
+    /// Limits the number of connections that are closing gracefully at the same time.
     closing_permits: Arc<Semaphore>,
 }
 
 impl Evictor {
-    /// A port without connections.
+    /// Creates an evictor for a port that has no connections yet.
     pub(crate) fn new(limits: PortLimits) -> Arc<Self> {
         let closing_permits = Arc::new(Semaphore::new((limits.connections_max / 8).clamp(1, CLOSING_MAX)));
         Arc::new(Self { limits, list: Mutex::default(), closing_permits })
     }
 
-    /// Its limit of connections.
+    /// Returns the maximum number of concurrent connections on the port.
     pub(crate) fn connections_max(&self) -> usize {
         self.limits.connections_max
     }
 
-    /// Adds a new connection.
+    /// Starts tracking a newly accepted connection.
     pub(crate) fn add(&self, connection: &Arc<ConnectionState>) {
         let mut list = lock(&self.list);
         if list.len() >= 2 * self.limits.connections_max {
@@ -85,7 +88,7 @@ impl Evictor {
         list.push_back(Arc::downgrade(connection));
     }
 
-    /// Closes connections to make room for a new one from this address. Returns how many.
+    /// Evicts connections to free a slot for a new connection from the address `newcomer`. Returns the number evicted.
     pub(crate) fn evict_for(&self, newcomer: IpAddr) -> usize {
         if let Some(silent) = self.oldest_unused() {
             return self.close_all([&silent]);
@@ -112,7 +115,7 @@ impl Evictor {
         self.close_all(candidates.iter().take(count))
     }
 
-    /// Closes connections that have made no call in time. Returns how many.
+    /// Closes the connections that exceeded their first-call or idle timeout. Returns the number closed.
     pub(crate) fn close_unused(&self, now: Instant) -> usize {
         let late = |connection: &Arc<ConnectionState>| {
             let wait =
@@ -124,8 +127,8 @@ impl Evictor {
         self.close_all(self.open().iter().filter(|connection| late(connection)))
     }
 
-    /// The oldest connection that never made a call. It is near the front: whatever was in front of it has been closed
-    /// before.
+    /// Returns the oldest connection that never made a call. The search is short, because the connections ahead of it
+    /// in the list were closed earlier.
     pub(crate) fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
         let mut list = lock(&self.list);
         while list.front().is_some_and(|connection| connection.strong_count() == 0) {
@@ -134,7 +137,7 @@ impl Evictor {
         list.iter().filter_map(Weak::upgrade).find(|connection| !connection.has_called() && !connection.is_closing())
     }
 
-    /// Closes these connections. Returns how many there were.
+    /// Closes the given connections, gracefully where possible, and returns how many there were.
     fn close_all<'a>(&self, connections: impl IntoIterator<Item = &'a Arc<ConnectionState>>) -> usize {
         let each = connections.into_iter().map(|connection| {
             let closing_permit =
@@ -218,8 +221,8 @@ mod tests {
         assert!(used[0].is_closing());
         assert!(!used[0].is_aborted());
         assert!(!used[1].is_closing());
-        // A port this small allows only one closing connection. The next is closed immediately, and its permit is free
-        // once it is gone.
+        // A port this small allows only one gracefully closing connection. The next one is aborted, and its permit is
+        // only released once it is dropped.
         assert_eq!((evictor.0.evict_for(newcomer(2)), port.available_permits()), (1, 1));
         assert!(used[1].is_aborted());
     }

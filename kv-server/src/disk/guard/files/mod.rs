@@ -1,6 +1,8 @@
-//! Guards the checkpoints or the small files. It makes [each call](calls) on them, and so knows which are the node's.
+//! Guards a node's checkpoint files or its small metadata files against other programs. [Every file operation](calls)
+//! goes through the guard, so it knows which files belong to the node.
 //!
-//! A file is open from its creation on. It stays so while it is among the newest, or while the key index holds it.
+//! A file is kept open from the moment it is created, for as long as it is among the most recently written files or the
+//! key index holds a handle to it.
 
 mod calls;
 mod names;
@@ -28,12 +30,15 @@ use crate::{
     support::locks::lock,
 };
 
-/// Of so many files that the node may open, the guard keeps one open. Most of those are the key index's handles too.
+/// The file guard may keep the process's open file limit divided by this number open. Most of these handles are shared
+/// with the key index.
 const FILES_DIVISOR: u64 = 32;
-/// Enough for the files that all tasks of the checkpoint thread close at one time.
+/// Minimum number of recently synced files that the guard keeps open. This covers the files that all tasks of the
+/// checkpoint thread can close at the same time.
 const OPEN_MIN: NonZeroUsize = NonZeroUsize::new(8).expect("it is not zero");
 
-/// The checkpoints or the small files of a running node. Clones share them.
+/// A running node's checkpoint files or small metadata files, protected against deletion or replacement by other
+/// programs. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct GuardedFiles(Arc<Mutex<Files>>);
 
@@ -48,22 +53,24 @@ struct Files {
     area: Area,
     inventory: Inventory,
 
-    /// The files with unsynced writes. Only the handle that wrote gets the errors of the kernel's write-back.
+    /// Open handles of the files with unsynced writes. Kernel write-back errors are only reported to the handle that
+    /// did the write.
     unsynced: BTreeMap<String, Arc<File>>,
-    /// The files that were synced last.
+    /// Open handles of the most recently synced files, from which a deleted file can be restored.
     newest: LruCache<String, Arc<File>>,
-    /// The lost files that wait to be written back.
+    /// Open handles of lost files that are waiting to be restored.
     pending_restore: BTreeMap<String, Arc<File>>,
-    /// The checkpoint that was renamed last, until the next sync of its directory.
+    /// Path of the most recently renamed checkpoint file. Cleared by the next fsync of its directory.
     renamed: Option<String>,
-    /// The directories of the start. The last process may have ended before it had synced their names.
+    /// Directories found at startup whose entries were not fsynced yet. The previous process may have exited before
+    /// syncing them.
     unsynced_directories: BTreeSet<String>,
 
-    /// The path at which the next check begins.
+    /// The path at which the next periodic check resumes.
     next_check: String,
-    /// The files that could not be written back. An operator may put them back.
+    /// Paths of lost files that could not be restored. An operator may still put them back.
     unrecoverable: BTreeSet<String>,
-    /// Those of them of which the worker has not heard yet.
+    /// Paths of unrecoverable files that were not reported to the checkpoint worker yet.
     destroyed: Vec<String>,
 
     index: Option<KeyIndex>,
@@ -71,12 +78,12 @@ struct Files {
 }
 
 impl GuardedFiles {
-    /// Guards the small files at the top of the data directory.
+    /// Creates a guard for the small metadata files at the top level of the data directory.
     pub(crate) fn small(guard: &Arc<FileGuard>) -> Result<Self, DiskError> {
         Self::new(guard, Area::Top, guard.root().clone(), OPEN_MIN)
     }
 
-    /// Guards the checkpoints of a node that may open so many files.
+    /// Creates a guard for the checkpoint files. `files_max` is the node's open file limit.
     pub(crate) fn checkpoints(guard: &Arc<FileGuard>, files_max: u64) -> Result<Self, DiskError> {
         let root = guard.root().join("checkpoints");
         root.create_directories().map_err(|error| root.error("make", &error))?;
@@ -105,29 +112,29 @@ impl GuardedFiles {
         Ok(Self(Arc::new(Mutex::new(files))))
     }
 
-    /// Names the key index that reads these files, and a counter for the bytes of all further writes.
+    /// Registers the key index that reads these files, and a counter for the bytes written from now on.
     pub(crate) fn connect(&self, index: KeyIndex, written_bytes: IntCounter) {
         let mut files = lock(&self.0);
         files.index = Some(index);
         files.written_bytes = Some(written_bytes);
     }
 
-    /// The list by which other threads open these files.
+    /// Returns the inventory of the guarded files, through which other threads open them.
     pub(crate) fn inventory(&self) -> Inventory {
         lock(&self.0).inventory.clone()
     }
 
-    /// Checks the next files, and writes lost ones back.
+    /// Checks the next batch of files, and restores any that were lost.
     pub(crate) fn check(&self) {
         lock(&self.0).check();
     }
 
-    /// The same for all files at once.
+    /// Checks all files, and restores any that were lost.
     pub(crate) fn check_all(&self) {
         lock(&self.0).repair();
     }
 
-    /// The files whose content was found to be gone since the last call.
+    /// Returns the paths of the files that were found to be unrecoverable since the last call.
     pub(crate) fn take_destroyed(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.0).destroyed)
     }
@@ -138,7 +145,7 @@ impl Files {
         self.inventory.root.join(path)
     }
 
-    /// Takes the files below a directory that have the node's names as its own.
+    /// Recursively adds the files under `directory` that match the node's naming scheme to the inventory.
     fn adopt_directory(&mut self, directory: &str) -> Result<(), DiskError> {
         let place = self.at(directory);
         let names = if_present(self.guard.directories.adopt(&place).and_then(|()| place.list_text()));
@@ -167,7 +174,8 @@ impl Files {
         Ok(())
     }
 
-    /// Lists a file that the node has just written and synced.
+    /// Records a file that the node just wrote and synced in the inventory, and keeps it open unless its contents are
+    /// held in memory.
     fn keep(&mut self, path: &str, own: OwnFile, file: Arc<File>) {
         let is_large = own.content.is_none();
         self.inventory.insert(path, OwnFile { handle: Arc::downgrade(&file), ..own });
@@ -176,7 +184,7 @@ impl Files {
         }
     }
 
-    /// Takes a file off the list, and closes it. Whatever has its name is foreign from now on.
+    /// Removes a file from the inventory and closes it. From now on, any file at that path is treated as foreign.
     fn forget(&mut self, path: &str) {
         self.inventory.remove(path);
         self.unsynced.remove(path);

@@ -1,4 +1,5 @@
-//! The names that a node gives its files. At a start they are all that tells its files from foreign ones.
+//! The naming scheme of a node's files. At startup, names are the only way to distinguish the node's files from foreign
+//! ones.
 
 use kv_core::{
     bootstrap::IDENTITY_PATH,
@@ -8,16 +9,16 @@ use kv_core::{
 
 use crate::disk::{LIMITS_PATH, promises};
 
-/// A part of the data directory that one thread at a time writes.
+/// A part of the data directory that only one thread writes to at a time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Area {
-    /// The small files at the top.
+    /// The small metadata files at the top level of the data directory.
     Top,
     Checkpoints,
 }
 
 impl Area {
-    /// Whether the node gives this path to a directory.
+    /// Checks whether `path` matches the name of a directory that the node creates in this area.
     pub(super) fn has_directory(self, path: &str) -> bool {
         self == Self::Checkpoints
             && match path.split_once('/') {
@@ -26,7 +27,7 @@ impl Area {
             }
     }
 
-    /// Whether the node gives this path to a file.
+    /// Checks whether `path` matches the name of a file that the node creates in this area.
     pub(super) fn has_file(self, path: &str) -> bool {
         let path = path.strip_suffix(".back.new").or(path.strip_suffix(".new")).unwrap_or(path);
         match self {
@@ -40,7 +41,7 @@ impl Area {
         }
     }
 
-    /// Whether the node keeps this file's content in memory.
+    /// Checks whether the file at `path` is a small file, whose contents the node keeps in memory.
     pub(super) fn is_small(self, path: &str) -> bool {
         self == Self::Top || path.contains("/confirmed-")
     }
@@ -50,7 +51,8 @@ pub(super) fn is_unfinished(path: &str) -> bool {
     path.ends_with(".new")
 }
 
-/// Whether the next start needs this file. The others can be written or sent again.
+/// Checks whether the node needs this file at its next start. Unfinished and staged files aren't needed, since they can
+/// be written or transferred again.
 pub(super) fn is_needed(path: &str) -> bool {
     !is_unfinished(path) && !path.contains("/staging-")
 }
@@ -63,7 +65,7 @@ fn is_numbered(name: &str, prefixes: &[&str]) -> bool {
     })
 }
 
-/// The path of a name in a directory, which is empty for the area itself.
+/// Joins a directory path and a file name. An empty `directory` means the root of the guarded area.
 pub(super) fn child(directory: &str, name: &str) -> String {
     if directory.is_empty() { name.to_owned() } else { format!("{directory}/{name}") }
 }

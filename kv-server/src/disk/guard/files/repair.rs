@@ -1,4 +1,4 @@
-//! Finds the lost files among those that the next start needs, and writes them back.
+//! Detects the loss of files that the node needs at its next start, and restores them.
 
 use std::{io, sync::Arc};
 
@@ -8,9 +8,11 @@ use super::{
 };
 use crate::disk::{Probe, Stat, copies::Source, guard::inventory::OwnFile};
 
-/// Most files that one check looks at, unless it finds a loss. More files take turns, so that an idle node stays idle.
+/// Maximum number of files that one periodic check examines, unless it finds a loss. Larger sets of files are checked
+/// in rotation, so that an idle node stays idle.
 const FILES_PER_CHECK: usize = 2_000;
-/// The copy of a checkpoint leaves room for two segments. Without a next segment the node would have to exit.
+/// Disk space that must remain free after restoring a checkpoint file: enough for two WAL segments. The node would have
+/// to exit if it could not create the next segment.
 const LOG_HEADROOM_BYTES: u64 = 32 << 20;
 
 impl Files {
@@ -18,13 +20,13 @@ impl Files {
         let due = self.inventory.page(std::mem::take(&mut self.next_check), FILES_PER_CHECK);
         self.next_check = due.get(FILES_PER_CHECK - 1).cloned().unwrap_or_default();
 
-        // The repair probes again, and logs the error of a failed probe.
+        // If a probe failed, `repair` probes again and logs the error.
         if self.guard.has_missing_files() || !matches!(self.is_any_missing(&due), Ok(false)) {
             self.repair();
         }
     }
 
-    /// Checks whether any of these files is lost, although the next start needs it.
+    /// Checks whether any of the given files is lost and needed at the next start.
     pub(super) fn is_any_missing(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
         for path in paths.iter().map(AsRef::as_ref).filter(|path| is_needed(path)) {
             if let Some(own) = self.inventory.get(path)
@@ -36,9 +38,11 @@ impl Files {
         Ok(false)
     }
 
-    /// Probes all needed files, and writes the lost ones back. A file whose probe fails is left for the next check.
+    /// Probes all files that are needed at the next start, and restores the lost ones. If a probe fails, that file is
+    /// left for the next check.
     pub(super) fn repair(&mut self) {
-        // All lost files are held first, because the key index may close them while a large one is copied.
+        // First take a handle to every lost file, because the key index may close them while a large one is being
+        // copied.
         let mut lost = Vec::new();
         for path in self.inventory.below("").into_iter().filter(|path| is_needed(path)) {
             let Some(own) = self.inventory.get(&path) else { continue };
@@ -61,7 +65,7 @@ impl Files {
         }
     }
 
-    /// Probes a file and records the result. A lost file is kept open until it is repaired.
+    /// Probes a file and records the result. A lost file is kept open until it is restored.
     fn probe_and_hold(&mut self, path: &str, own: &OwnFile) -> io::Result<Probe> {
         let place = self.at(path);
         let probe = own.probe(&place)?;
@@ -74,9 +78,9 @@ impl Files {
         Ok(probe)
     }
 
-    /// Writes a lost file back, or gives it up if its content is gone. Returns whether it made a copy.
+    /// Restores a lost file, or marks it as unrecoverable if its contents are gone. Returns whether a copy was written.
     fn write_back(&mut self, path: &str, own: OwnFile) -> io::Result<bool> {
-        // Nothing is given up behind a broken link. If the link works again by now, the file may be back.
+        // Never give up on a file behind a broken symbolic link. If the link works again by now, the file may be back.
         let place = self.at(path);
         self.guard.make_directory(&place.parent())?;
         if self.probe_and_hold(path, &own)? == Probe::Own {
@@ -89,7 +93,7 @@ impl Files {
                 self.guard.write_back(&place, Source::Open(&file), own.stat.bytes, LOG_HEADROOM_BYTES)?
             }
             (None, None) => {
-                // A replica that needs the file now stops serving by itself, until it has its state again.
+                // A replica that needs the file now stops serving on its own until it has recovered its state.
                 self.forget(path);
                 self.unrecoverable.insert(path.to_owned());
                 self.destroyed.push(path.to_owned());
@@ -107,7 +111,8 @@ impl Files {
         Ok(true)
     }
 
-    /// Foreign checkpoints may have come in place of the lost ones. The next start would load or delete them.
+    /// Sets aside foreign checkpoint files under `directory`. They may have replaced the lost ones, and the next start
+    /// would load or delete them.
     fn set_foreign_files_aside(&self, directory: &str) {
         for name in self.at(directory).list_text().unwrap_or_default() {
             let path = child(directory, &name);
@@ -119,7 +124,7 @@ impl Files {
             }
         }
 
-        // A start loads the set with the highest number, even if that is empty.
+        // At startup, the node loads the checkpoint set with the highest number, even if it is empty.
         let is_set = directory.contains("/set-");
         if is_set
             && self.inventory.below(directory).is_empty()

@@ -1,4 +1,4 @@
-//! Harms the files before each single step of three checkpoints and their merge.
+//! Tests that tamper with the files before each individual step of writing three checkpoints and compacting them.
 
 use std::{
     fs,
@@ -58,7 +58,7 @@ impl Node {
         node
     }
 
-    /// Runs a job, and answers its events as a replica does.
+    /// Runs a checkpoint job to completion, and responds to its events as a replica would.
     fn run(&mut self, job: CheckpointJob, before_step: &mut dyn FnMut()) {
         self.worker.submit(job);
         while !self.worker.is_idle() {
@@ -97,7 +97,8 @@ fn foreign_files(directory: &Path) -> usize {
     files_below(directory).iter().filter(|path| fs::read(path).unwrap() == FOREIGN).count()
 }
 
-/// Checks that the worker goes on, that a restart finds all records, and that all foreign files are left.
+/// Applies `harm` before each step in turn. Checks that the worker keeps running, that all records survive a restart,
+/// and that no foreign file is deleted.
 fn survives_at_every_step(harm: impl Fn(&Path)) {
     for moment in 1.. {
         let directory = tempfile::tempdir().unwrap();
@@ -186,7 +187,7 @@ fn a_file_that_waits_for_its_repair_holds_up_confirmations_but_not_the_worker() 
     let mut node = Node::start(directory.path());
     node.write(2, &mut || {});
 
-    // A directory takes the name under which the node would write the copy.
+    // Block the repair by creating a directory at the path of the temporary copy.
     let base = directory.path().join("checkpoints/r1/set-1/base-2");
     fs::create_dir(base.with_extension("back.new")).unwrap();
     fs::remove_file(&base).unwrap();
