@@ -1,8 +1,9 @@
-//! A few nodes that take their turns in lock step on one thread, for tests.
+//! A test cluster of a few nodes that run their event loop turns in lock step on a single thread.
 //!
-//! Network and disks are infinitely fast: a message is an input of its receiver's next turn, a block is synced at once,
-//! and a checkpoint has no files, since the key index holds the whole state. A test supplies [`Hooks`], which drop or
-//! delay messages and see all else that nodes put out. Crashes and slow disks need the simulator.
+//! The network and disks are infinitely fast: a message is delivered in its receiver's next turn, a WAL block is synced
+//! immediately, and checkpoints write no files, since the key index holds the whole state. A test supplies [`Hooks`],
+//! which can drop or delay messages and observe the nodes' other outputs. Testing crashes and slow disks requires the
+//! simulator.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -28,68 +29,72 @@ use crate::{
     },
 };
 
-/// The time between two ticks.
+/// Simulated time between two ticks, in microseconds.
 const TICK_MICROS: u64 = 50_000;
-/// The time that a turn takes.
+/// Simulated duration of one event loop turn, in microseconds.
 const TURN_MICROS: u64 = 10;
-/// Nodes that have not come to rest after so many rounds never will.
+/// Maximum number of rounds to wait for the cluster to become idle. After that, it is assumed never to settle.
 const ROUNDS_MAX: usize = 2_000;
 
-/// The inputs that wait for each node's next turn.
+/// The pending inputs for each node's next event loop turn.
 pub type Inboxes = BTreeMap<NodeId, Vec<Input>>;
 
-/// What a test adds to a [`LockStep`] cluster.
+/// Callbacks through which a test controls and observes a [`LockStep`] cluster.
 pub trait Hooks {
-    /// The key index of each node.
+    /// The key index implementation that each node uses.
     type Store: StateStore + Clone + Default + 'static;
 
-    /// Puts a message into its receiver's inbox, keeps it for later, or drops it.
+    /// Handles a message sent between nodes. The hook can put it in the receiver's inbox, delay it, or drop it.
     fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes);
 
-    /// Takes the reply to a request.
+    /// Receives a node's response to a client request.
     fn reply(&mut self, now: Time, request: RequestId, result: Result<Answer, Error>);
 
-    /// Takes a notice of a node.
+    /// Receives an operator-facing event that a node reported.
     fn notice(&mut self, node: NodeId, notice: Notice);
 
-    /// Sees every job for the checkpoint thread, before it is done.
+    /// Observes each job for the checkpoint thread before it runs.
     fn observe_job(&mut self, job: &CheckpointJob);
 
-    /// Takes a fetch. Only a key index that misses causes one.
+    /// Handles a node's request to prefetch data from disk. This only happens with a key index that can report cache
+    /// misses, so the default implementation panics.
     fn fetch(&mut self, fetch: Fetch) {
         unreachable!("nobody gives {fetch:?} back");
     }
 
-    /// Does a job that would need files, such as an offer to a peer. `None` leaves the node without an answer.
+    /// Runs a checkpoint job that would need real files, such as offering a snapshot to a peer. Returns the event to
+    /// deliver to the node, or `None` to leave it without a response.
     fn do_file_job(&mut self, job: CheckpointJob, store: &Self::Store) -> Option<CheckpointEvent>;
 
-    /// Whether a node that has work left takes further turns by itself. If not, a test can meet it amid that work.
+    /// Returns whether a node with unfinished work runs further turns even without inputs. Return `false` to let a test
+    /// interact with a node in the middle of that work.
     fn turns_without_inputs(&self) -> bool {
         true
     }
 
-    /// Runs a node's turn. Inputs that it leaves in the list wait for the next one.
+    /// Runs one event loop turn of a node. Any inputs left in `inputs` are kept for the next turn.
     fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         node.turn(now, inputs, outputs);
     }
 }
 
-/// A cluster in lock step. A test may also call a node's turn itself, and pass the outputs to [`LockStep::perform`].
+/// A single-threaded test cluster whose nodes run in lock step. A test can also run a node's turn directly, and pass
+/// the outputs to [`LockStep::perform`].
 pub struct LockStep<H: Hooks> {
-    /// The nodes.
+    /// The nodes of the cluster, by id.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Their key indexes.
+    /// The key index of each node.
     pub stores: BTreeMap<NodeId, H::Store>,
-    /// The inputs of their next turns.
+    /// The pending inputs for each node's next turn.
     pub inputs: Inboxes,
-    /// The time on all clocks.
+    /// The current simulated time, shared by all nodes.
     pub now: Time,
-    /// The test's part.
+    /// The test's callbacks and their state.
     pub hooks: H,
 }
 
 impl<H: Hooks> LockStep<H> {
-    /// Opens all members of a new cluster. No time passes.
+    /// Opens all initial members of a new cluster, without advancing time.
     pub fn open(record: &BootstrapRecord, settings: &Settings, hooks: H) -> Self {
         let (nodes, stores, inputs) = Default::default();
         let mut cluster = Self { nodes, stores, inputs, now: Time(1), hooks };
@@ -105,12 +110,12 @@ impl<H: Hooks> LockStep<H> {
         cluster
     }
 
-    /// Adds an input to a node's next turn.
+    /// Queues an input for a node's next turn.
     pub fn push_input(&mut self, node: NodeId, input: Input) {
         self.inputs.get_mut(&node).expect("a node of the cluster").push(input);
     }
 
-    /// Carries out the outputs of a node's turn.
+    /// Executes the outputs of a node's turn, such as sending messages and syncing WAL batches.
     pub fn perform(&mut self, node: NodeId, outputs: Vec<Output>) {
         for output in outputs {
             match output {
@@ -127,7 +132,7 @@ impl<H: Hooks> LockStep<H> {
         }
     }
 
-    /// Does a job of a node's checkpoint thread.
+    /// Runs a job in place of a node's checkpoint thread, and queues the resulting events for the node.
     pub fn checkpoint(&mut self, node: NodeId, job: CheckpointJob) {
         self.hooks.observe_job(&job);
         let store = self.stores[&node].clone();
@@ -160,7 +165,7 @@ impl<H: Hooks> LockStep<H> {
         self.push_input(node, Input::Checkpoint(Box::new(event)));
     }
 
-    /// Lets each node that has inputs or work left take one turn. Returns whether any did.
+    /// Runs one turn on every node that has inputs or unfinished work. Returns whether any node ran.
     pub fn round(&mut self) -> bool {
         let mut has_moved = false;
         let goes_on = self.hooks.turns_without_inputs();
@@ -178,16 +183,16 @@ impl<H: Hooks> LockStep<H> {
         has_moved
     }
 
-    /// Runs rounds until no node has anything left to do.
+    /// Runs rounds of turns until all nodes are idle.
     ///
     /// # Panics
-    /// If that never happens.
+    /// Panics if the nodes never become idle.
     pub fn settle(&mut self) {
         let comes_to_rest = (0..ROUNDS_MAX).any(|_| !self.round());
         assert!(comes_to_rest, "the nodes never come to rest; their next inputs: {:?}", self.inputs);
     }
 
-    /// Gives all nodes so many ticks, and settles after each.
+    /// Delivers `ticks` ticks to every node, letting the cluster settle after each one.
     pub fn run_ticks(&mut self, ticks: u64) {
         for _ in 0..ticks {
             self.now = self.now.plus_micros(TICK_MICROS);
@@ -197,7 +202,7 @@ impl<H: Hooks> LockStep<H> {
     }
 }
 
-/// The record that founds a cluster of equal nodes, with the ids from 1.
+/// Returns the bootstrap record for a cluster of identical nodes, with ids starting at 1.
 #[must_use]
 pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapRecord {
     let member = |node| Member {
@@ -211,7 +216,7 @@ pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapR
     BootstrapRecord { placement: Default::default(), members, shards, replication, durability: Durability::Sync }
 }
 
-/// Opens a new node. Returns it with the input that announces its address for clients, and with its first outputs.
+/// Opens a new node. Returns the node, the input that announces its client address, and its initial outputs.
 pub fn open_node(opening: OpenParams, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
     let mut outputs = Vec::new();
     let node = Node::open(opening, store, &mut outputs).expect("a new node opens");
@@ -220,7 +225,7 @@ pub fn open_node(opening: OpenParams, store: Box<dyn StateStore>) -> (Node, Inpu
     (node, Input::Describe(own), outputs)
 }
 
-/// The checkpoint thread's report that it has loaded a state without records.
+/// Builds the event with which the checkpoint thread reports that it loaded a state that has no records.
 #[must_use]
 pub fn loaded(shard: ShardId, replica: ReplicaId, header: StateHeader) -> CheckpointEvent {
     let footer = Footer { header, digest: Digest(0) };
@@ -228,7 +233,8 @@ pub fn loaded(shard: ShardId, replica: ReplicaId, header: StateHeader) -> Checkp
     CheckpointEvent::Loaded { shard, replica, data_bytes: 0, footer, checkpoints, confirmed: None, sessions, resident }
 }
 
-/// Trees in memory, into which the driver writes the records of checkpoints. Clones share them.
+/// An in-memory key index for tests, to which the test cluster writes the records of each checkpoint. Clones share the
+/// same trees.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryTrees(Rc<RefCell<BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>>>);
 

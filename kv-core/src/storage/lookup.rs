@@ -1,18 +1,19 @@
-//! Lookups in the key index that must not wait for the disk.
+//! Types for non-blocking lookups in the key index.
 
 use bytes::Bytes;
 
 use super::span::{Span, StoreError};
 
-/// The reason why a lookup that must not wait has no result.
+/// The reason why a non-blocking lookup returned no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotRead {
-    /// It needs bytes that only the disk has.
+    /// The lookup needs data that is not in memory, and would have to wait for a disk read.
     Cold {
-        /// The size of the record there if the index knows it, as it does of long records. Otherwise 0.
+        /// The size in bytes of the record that has to be read, if the index knows it, as it does for large records.
+        /// Otherwise 0.
         record_bytes: usize,
     },
-    /// The key index failed.
+    /// The key index returned an error.
     Failed(StoreError),
 }
 
@@ -22,16 +23,16 @@ impl From<StoreError> for NotRead {
     }
 }
 
-/// A lookup that another thread can repeat.
+/// An owned description of a key index lookup, which another thread can perform to prefetch the data.
 #[derive(Clone, Debug)]
 pub enum Lookup {
-    /// Of the record with this key.
+    /// A point lookup of the record with this key.
     Key(Bytes),
-    /// Of the first records of a span.
+    /// A scan of the first records in a key range.
     Span(OwnedSpan),
 }
 
-/// A [`Span`] that owns its keys.
+/// A [`Span`] that owns its key bounds.
 #[derive(Clone, Debug)]
 pub struct OwnedSpan {
     from: Bytes,
@@ -40,14 +41,14 @@ pub struct OwnedSpan {
 }
 
 impl OwnedSpan {
-    /// A copy of the span.
+    /// Creates an owned copy of `span`.
     #[must_use]
     pub fn new(span: &Span<'_>) -> Self {
         let (from, to) = (Bytes::copy_from_slice(span.from), Bytes::copy_from_slice(span.to));
         Self { from, to, bounds: Span { from: &[], to: &[], ..*span } }
     }
 
-    /// The span.
+    /// Borrows this value as a `Span`.
     #[must_use]
     pub fn span(&self) -> Span<'_> {
         Span { from: &self.from, to: &self.to, ..self.bounds }

@@ -1,4 +1,5 @@
-//! The disk as traits, and what the core keeps on it: the log, the key index over checkpoint files, the table of users.
+//! The storage traits, and the structures that the core stores through them: the WAL, the key index over checkpoint
+//! files, and the user table.
 
 pub mod disk;
 #[cfg(feature = "files")]

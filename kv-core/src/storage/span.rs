@@ -1,40 +1,42 @@
-//! A read of consecutive records from the key index: its bounds, its result and its failure.
+//! Types for range reads from the key index: the range and its limits, the result, and the error.
 
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
-/// A failed call to the key index. Its content can't be trusted any more, and must be rebuilt.
+/// An error from the key index. The index's contents can no longer be trusted, and it must be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the key index failed: {0}")]
 pub struct StoreError(pub String);
 
-/// The records that [`StateStore::scan`](super::disk::StateStore::scan) reads.
+/// The key range, direction and limits of a [`StateStore::scan`](super::disk::StateStore::scan).
 #[derive(Clone, Copy, Debug)]
 pub struct Span<'a> {
-    /// The lowest key.
+    /// The inclusive lower bound of the key range.
     pub from: &'a [u8],
-    /// The first key above the span.
+    /// The exclusive upper bound of the key range.
     pub to: &'a [u8],
-    /// Whether the highest key comes first.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// Most records; at least 1.
+    /// Maximum number of records to return. Must be at least 1.
     pub count_max: usize,
-    /// The read ends with the record that reaches so many bytes of keys and values; at least 1.
+    /// Soft limit on the total size of the returned keys and values, in bytes. The scan stops after the record that
+    /// reaches it. Must be at least 1.
     pub bytes_max: usize,
-    /// Whether records may be slices of the buffers that were read. That saves two allocations for each, but a record
-    /// then keeps its neighbours in memory.
+    /// Whether the returned records may be slices of the read buffers. This saves two allocations per record, but each
+    /// record then keeps its neighbours in memory.
     pub shares_buffers: bool,
 }
 
 impl Span<'_> {
-    /// Whether a read of so many records and bytes has to end.
+    /// Returns whether a scan that has collected `count` records and `bytes` bytes has reached one of the span's
+    /// limits.
     #[must_use]
     pub fn is_full(&self, count: usize, bytes: usize) -> bool {
         count >= self.count_max || bytes >= self.bytes_max
     }
 
-    /// Reads the span from ordered records in memory.
+    /// Scans this span in an in-memory map of records, respecting its direction and limits.
     #[must_use]
     pub fn read(&self, records: &BTreeMap<Bytes, Bytes>) -> Vec<(Bytes, Bytes)> {
         let bounds = (Bound::Included(self.from), Bound::Excluded(self.to.max(self.from)));
@@ -51,19 +53,20 @@ impl Span<'_> {
     }
 }
 
-/// The result of [`StateStore::scan_in_turn`](super::disk::StateStore::scan_in_turn).
+/// The result of a bounded scan with [`StateStore::scan_in_turn`](super::disk::StateStore::scan_in_turn).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// The first records of the span, with `None` for a deleted key. At least one if `has_more`.
+    /// The first records of the span, with a value of `None` for a tombstone. Never empty if `has_more` is true.
     pub records: Vec<(Bytes, Option<Bytes>)>,
-    /// Whether further records may follow.
+    /// Whether the scan stopped at a limit, so that the span may contain more records.
     pub has_more: bool,
-    /// The bytes that were read to find them.
+    /// Number of bytes that the scan read in order to find the records.
     pub read_bytes: usize,
 }
 
 impl Scanned {
-    /// The result for a tree that reads only the records that it returns.
+    /// Builds the scan result for a store that has no tombstones to skip, and so reads only the records that it
+    /// returns.
     #[must_use]
     pub fn of(records: Vec<(Bytes, Bytes)>, span: &Span<'_>) -> Self {
         let read_bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum();

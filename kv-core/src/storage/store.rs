@@ -1,4 +1,4 @@
-//! The key index as the algorithm needs it: ordered trees of records.
+//! The interface that the core uses to access the key index: one ordered tree of records per replica.
 
 use bytes::Bytes;
 
@@ -8,156 +8,163 @@ use super::{
 };
 use crate::model::types::ReplicaId;
 
-/// A change of a record: its key, and the new value or, to remove the record, `None`.
+/// A change to one record: its key, and either the new value or `None` to delete it.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// Number of records that are read at once if their sizes are not known. Values may have 1 MiB each.
+/// Number of records to look up per batch when their sizes are unknown. Each value can be up to 1 MiB.
 const LOOKUP_RECORDS_MAX: usize = 16;
 
-/// Files that merges have replaced, and that only pinned trees still keep.
+/// The resources held by obsolete checkpoint files, which compactions have replaced and only pinned trees keep open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Replaced {
-    /// The memory of their indexes.
+    /// Memory used by the obsolete files' indexes, in bytes.
     pub memory_bytes: u64,
-    /// Their size on the disk.
+    /// Total size of the obsolete files on disk, in bytes.
     pub file_bytes: u64,
-    /// Their number. Each takes a file descriptor.
+    /// Number of obsolete files. Each uses a file descriptor.
     pub files: u64,
 }
 
-/// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
-/// durable depends on it.
+/// The key index, which holds one ordered tree of records per replica. It is a cache that can be rebuilt from the
+/// checkpoint files and the WAL, so durability never depends on it.
 ///
-/// A node and its checkpoint thread each have a handle of the same trees. Writes are not atomic, and need no sync. A tree exists only after
-/// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
-/// return an error, never an empty result.
+/// A node's event loop and its checkpoint thread each have a handle to the same trees. Writes are not atomic and need
+/// no fsync. A tree only exists after [`StateStore::reset`] has created it. If a tree was lost, for example because a
+/// corrupt directory was replaced with a fresh one, calls on it return an error and never an empty result.
 ///
-/// The core calls it as a trait object. A generic node would be compiled again for each store, in each crate that opens
-/// one.
+/// The core uses this trait as a trait object. A generic node type would be recompiled for each store, in every crate
+/// that opens a node.
 pub trait StateStore {
-    /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
-    /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
-    /// thread.
+    /// Checks that the key index is open, and tries to open it if not. This can fail temporarily, for example if the
+    /// disk is full or the process has too many open files, so callers that need a tree retry later. Only the
+    /// checkpoint thread may call this.
     ///
     /// # Errors
-    /// If there is none now.
+    /// Fails if the index is currently unavailable.
     fn ready(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// The trees that exist; none if the index can't be opened now, or keeps nothing over a restart. Only for the
-    /// checkpoint thread.
+    /// Returns the ids of all existing trees. The list is empty if the index can't be opened at the moment, or if it
+    /// keeps nothing across restarts. Only the checkpoint thread may call this.
     fn trees(&self) -> Vec<ReplicaId> {
         Vec::new()
     }
 
-    /// The value of a key.
+    /// Returns the value of `key` in a replica's tree, or `None` if the key is absent.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// As [`StateStore::get`], without waiting for the disk.
+    /// Looks up a key like [`StateStore::get`], but without blocking on disk reads.
     ///
     /// # Errors
-    /// Also if it would have to wait.
+    /// Fails if the lookup would block, or if the tree does not exist or can't be read.
     fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
         Ok(self.get(tree, key)?)
     }
 
-    /// The same for a client's get. The store may cache the record for later lookups.
+    /// Looks up a key for a client's get, without blocking on disk reads. The store may cache the record for later
+    /// lookups.
     ///
     /// # Errors
-    /// As [`StateStore::try_get`].
+    /// Fails in the same cases as [`StateStore::try_get`].
     fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
         self.try_get(tree, key)
     }
 
-    /// As [`StateStore::scan_in_turn`], without waiting for the disk.
+    /// Scans a span like [`StateStore::scan_in_turn`], but without blocking on disk reads.
     ///
     /// # Errors
-    /// Also if it would have to wait.
+    /// Fails if the scan would block, or if the tree does not exist or can't be read.
     fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {
         Ok(self.scan_in_turn(tree, span)?)
     }
 
-    /// The values of some keys, in the order of the keys. If the keys ascend, this costs less than a call for each. Not
-    /// while the tree is being written.
+    /// Looks up several keys, and returns their values in the same order. If the keys are sorted, this is cheaper than
+    /// separate lookups. Must not be called while the tree is being written.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
         keys.iter().map(|key| self.get(tree, key)).collect()
     }
 
-    /// The same for the first of these keys: at least one, and no more than fit into memory if their values are large.
+    /// Looks up a prefix of `keys`, and returns the values in the same order. It covers at least one key, but few
+    /// enough that the values fit in memory even if they are large.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn get_first(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.get_many(tree, &keys[..keys.len().min(LOOKUP_RECORDS_MAX)])
     }
 
-    /// Up to `count_max` records with keys at or after `from`, ascending. Not while the tree is being written.
+    /// Returns up to `count_max` records with keys at or after `from`, in ascending order. Must not be called while the
+    /// tree is being written.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The first records of a span, in its direction. Another thread may write the tree meanwhile: every record that it
-    /// leaves alone comes exactly once. There are fewer than the span allows only if no more are left.
+    /// Returns the first records of a span, in the span's direction. The result only falls short of the span's limits
+    /// if there are no more records. Another thread may write to the tree concurrently, and every record that it
+    /// doesn't modify is still returned exactly once.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The same for a turn, whose work is bounded. A tree that must pass deleted or hidden records may end early.
+    /// Scans a span with a bounded amount of work, so that it can run on the event loop. The scan may stop early if it
+    /// has to skip many deleted or shadowed records.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be read.
+    /// Fails if the tree does not exist or can't be read.
     fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
         Ok(Scanned::of(self.scan(tree, span)?, span))
     }
 
-    /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic. A node never writes the trees that it
-    /// reads: they get whole files.
+    /// Inserts (`Some`) and deletes (`None`) records in the given order. The changes are not atomic. A running node
+    /// never calls this on the trees that it reads from, which are updated by attaching whole files instead.
     ///
     /// # Errors
-    /// If the tree does not exist or can't be written.
+    /// Fails if the tree does not exist or can't be written.
     fn write(&self, _tree: ReplicaId, _changes: &[Change<'_>]) -> Result<(), StoreError> {
         Err(StoreError("a tree of files takes no single records".to_owned()))
     }
 
-    /// Registers the present records of a tree under the new id `pin`, until that is [removed](Self::remove). Later
-    /// checkpoints and merges don't change the pin. Its reads may fail once `tree` is reset or removed.
+    /// Pins the current contents of `tree` as a snapshot under the new id `pin`, until that id is
+    /// [removed](Self::remove). Later checkpoints and compactions don't affect the pin. Reads from it may fail once
+    /// `tree` is reset or removed.
     ///
-    /// A turn calls it, so it must not wait for the disk.
+    /// This is called on the event loop, so it must not block on the disk.
     ///
     /// # Errors
-    /// If the tree does not exist, or the store has no pins.
+    /// Fails if the tree does not exist, or if the store does not support pins.
     fn pin(&self, _tree: ReplicaId, _pin: ReplicaId) -> Result<(), StoreError> {
         Err(StoreError("this store has no pins".to_owned()))
     }
 
-    /// The replaced files of these pins, each counted once. A turn calls it at each tick while there are pins.
+    /// Returns the resources held by the obsolete files that the given pins keep open, counting each file once. The
+    /// event loop calls this on every tick while there are pins.
     fn replaced(&self, _pins: &[ReplicaId]) -> Replaced {
         Replaced::default()
     }
 
-    /// The most replaced files that all pins together may keep open.
+    /// Returns the maximum number of obsolete files that all pins together may keep open.
     fn replaced_files_max(&self) -> u64 {
         u64::MAX
     }
 
-    /// Makes an empty tree, in place of an existing one.
+    /// Creates an empty tree for a replica, replacing any existing one.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if the tree can't be created.
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError>;
 
-    /// Removes a tree. Does nothing if it does not exist.
+    /// Removes a replica's tree. Does nothing if the tree does not exist.
     ///
     /// # Errors
-    /// If it can't.
+    /// Fails if the tree can't be removed.
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError>;
 }

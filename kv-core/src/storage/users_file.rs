@@ -1,7 +1,8 @@
-//! The file `users`, a node's copy of the table: its encoding, then the xxh3 of that (8 bytes).
+//! The `users` file, which holds a node's local copy of the user table: the encoded table, followed by its xxh3 hash (8
+//! bytes).
 //!
-//! Invariant: the file exists only once authentication is on. So a node with a damaged file still knows that much, and
-//! admits nobody until it has the table again.
+//! Invariant: the file only exists once authentication is enabled. A node with a corrupt file therefore still knows
+//! that authentication is required, and rejects all clients until it receives the table again.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -13,13 +14,14 @@ use crate::{
     storage::disk::{DiskError, FileDisk, replace_file},
 };
 
-/// The path of the file in a data directory.
+/// The path of the user table file, relative to the data directory.
 pub const USERS_PATH: &str = "users";
 
-/// Reads the stored table; `None` if there is none.
+/// Loads the user table from disk, or returns `None` if there is no such file. A corrupt file yields a locked table,
+/// which rejects all users.
 ///
 /// # Errors
-/// If the disk fails.
+/// Fails if a disk operation fails.
 pub fn load_users(disk: &mut impl FileDisk) -> Result<Option<Users>, DiskError> {
     let Some(size) = disk.size(USERS_PATH)? else { return Ok(None) };
     let bytes = disk.read(USERS_PATH, 0, usize::try_from(size).unwrap_or(usize::MAX).min(2 * TABLE_BYTES_MAX))?;
@@ -28,10 +30,11 @@ pub fn load_users(disk: &mut impl FileDisk) -> Result<Option<Users>, DiskError> 
     Ok(Some(users.filter(Users::is_on).unwrap_or_else(Users::locked)))
 }
 
-/// Writes and syncs a table in which authentication is on.
+/// Atomically writes and fsyncs the user table. The table must have authentication enabled.
 ///
 /// # Errors
-/// `Full` if there is no room; then the previous table stays. After any other error the process must stop.
+/// Returns `Full` if the disk is out of space, in which case the previous table is kept. After any other error, the
+/// process must exit.
 pub fn store_users(disk: &mut impl FileDisk, users: &Users) -> Result<(), DiskError> {
     let mut bytes = users.encode();
     let hash = xxh3_64(&bytes);

@@ -1,4 +1,4 @@
-//! Which of the messages that a consumer or a subscriber waits for are there.
+//! Determines whether the messages that a consumer or subscriber is waiting for are available.
 
 use super::draft::{Draft, Lookup, Moment};
 use crate::model::{
@@ -6,17 +6,18 @@ use crate::model::{
     types::LogTime,
 };
 
-/// How many of the awaited messages are there, and when more become due.
+/// How many messages are available to a long poll, and when more become due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
-    /// The number of messages that are there; `u64::MAX` if all waits end.
+    /// Number of messages that are available now, or `u64::MAX` if all waiters should be woken.
     pub ready: u64,
-    /// Another delivery becomes due at this time.
+    /// The earliest future time at which a pending delivery becomes due, if any.
     pub next_due: Option<LogTime>,
 }
 
 impl Awaited {
-    /// Looks at the partition. If a command would be refused, all waits end: their callers will hear why.
+    /// Checks how many of the awaited messages are available in the partition. If a command on the partition would be
+    /// rejected, all waiters are woken, so that their clients receive the error.
     pub fn availability(
         &self,
         partition: &Partition,
@@ -27,8 +28,8 @@ impl Awaited {
         const ALL: Availability = Availability { ready: u64::MAX, next_due: None };
         let Ok(mut draft) = Draft::open(partition, topic_id, moment, lookup) else { return ALL };
         match self {
-            // A subscriber waits only at the very end. Before it there are messages to read, and beyond it the place is
-            // of another history.
+            // A subscriber only waits at the very end of the partition. Before the end there are messages to read, and
+            // an offset past the end comes from a different history.
             Self::Offset(offset) if *offset == draft.head.next => Availability::default(),
             Self::Offset(_) => ALL,
             Self::Claimable(name) => draft.group(name).map_or(ALL, |group| Availability {

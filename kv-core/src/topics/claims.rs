@@ -1,7 +1,8 @@
-//! The rules of consumers: which messages a claim gets, and how a delivery ends.
+//! Consumer logic: which messages a claim receives, and how deliveries are settled.
 //!
-//! From level 4 on, retries that are due and new messages take turns, so that neither can starve the other. An ordered
-//! topic has no such choice: a group gets its lowest unsettled offset, and nothing else until that delivery has ended.
+//! From level 4 on, claims alternate between due retries and new messages, so that neither can starve the other. An
+//! ordered topic has no such choice: a group receives its lowest unsettled offset, and nothing else until that delivery
+//! has finished.
 
 use std::collections::VecDeque;
 
@@ -19,11 +20,12 @@ use crate::model::{
     types::{LogTime, Ttl},
 };
 
-/// A group while a command changes it.
+/// A consumer group that a command is in the process of modifying.
 struct GroupChange<'a> {
     name: &'a Name,
     group: Group,
-    /// The offsets that have left its record, because they are done or wait in timers.
+    /// The offsets that the command removed from the group's record, because they were acknowledged or moved to retry
+    /// timers.
     settled: Vec<u64>,
 }
 
@@ -35,7 +37,7 @@ impl Draft<'_> {
         self.end_expired_placeholder(&mut change);
         self.search_parked(change.group.next)?;
 
-        // The time is in the token because a cluster that was restored from copied disks gives revisions again.
+        // The token includes the time because a cluster that was restored from disk copies reuses revisions.
         let token = xxh3_64_with_seed(&moment.time.0.to_le_bytes(), moment.revision.0).max(1);
         let mut due = self.due_in_order(&change.group);
         let mut deliveries = Vec::new();
@@ -52,10 +54,11 @@ impl Draft<'_> {
         Ok(TopicResult::Claimed(Box::new(Claimed { token, revision: moment.revision, deliveries, has_more })))
     }
 
-    /// Declares the deliveries dead whose last attempt has run out of time.
+    /// Dead-letters the group's deliveries whose last allowed attempt has timed out.
     fn dead_letter_exhausted(&self, group: &mut Group) {
         group.pending.retain(|pending| {
-            // An untried delivery has not failed its last attempt: a restore, for one, may have cut that short.
+            // An untried delivery has not failed its last attempt. For example, a restore may have interrupted that
+            // attempt.
             let is_spared = self.context.has_timers() && pending.is_untried();
             let dies = pending.due <= self.context.time
                 && self.is_exhausted(pending)
@@ -69,11 +72,12 @@ impl Draft<'_> {
     }
 
     fn is_exhausted(&self, pending: &PendingDelivery) -> bool {
-        // A limit of 0 stands for none, and lies outside this range.
+        // A limit of 0 means unlimited, and is never in this range.
         (1..=pending.attempts).contains(&self.head.limits.attempts_max)
     }
 
-    /// The pending deliveries that a claim may take. Ordered by offset, a few that always fail would starve the others.
+    /// Returns the pending deliveries that are due, in the order in which a claim should take them. From level 4 on
+    /// they are sorted by due time, because in offset order a few messages that always fail would starve the rest.
     fn due_in_order(&self, group: &Group) -> VecDeque<PendingDelivery> {
         let mut due: Vec<_> =
             group.pending.iter().copied().filter(|pending| pending.due <= self.context.time).collect();
@@ -83,7 +87,8 @@ impl Draft<'_> {
         due.into()
     }
 
-    /// The offset of a claim's next delivery, and the number of that attempt.
+    /// Picks the next message for a claim, either a retry or a new message. Returns its offset and attempt number, or
+    /// `None` if nothing is available.
     fn choose(
         &mut self,
         change: &mut GroupChange<'_>,
@@ -102,7 +107,8 @@ impl Draft<'_> {
         };
         let (None, Some(offset)) = (retry, new) else { return Ok(retry) };
 
-        // The record is full, so an idle delivery moves into a timer. This claim must not hand that one out as well.
+        // The group's record is full, so move an idle delivery to a timer. This claim must not also hand out that
+        // delivery.
         if change.group.pending.len() >= PENDING_MAX {
             let evicted = self.evict(change)?;
             due.retain(|pending| pending.offset != evicted);
@@ -112,9 +118,10 @@ impl Draft<'_> {
         Ok(Some((offset, 1)))
     }
 
-    /// Whether a retry goes before a new message. The loser has the next turn.
+    /// Returns whether a due retry should be delivered before a new message. The two alternate, so whichever loses now
+    /// goes first next time.
     fn wins_turn(&mut self, name: &Name, retry: &PendingDelivery) -> bool {
-        // A message that was given back untried has not had its turn yet.
+        // A message that was released without an attempt has not had its turn yet.
         if !self.context.has_timers() || retry.is_untried() {
             return true;
         }
@@ -123,7 +130,8 @@ impl Draft<'_> {
         *turn
     }
 
-    /// In an ordered topic: the pending delivery that a claim may take.
+    /// Returns the pending delivery that a claim may take in an ordered topic: the lowest offset, provided that it is
+    /// due and no other delivery is in flight.
     fn next_in_order<'g>(&self, group: &'g Group) -> Option<&'g PendingDelivery> {
         let now = self.context.time;
         let is_busy = group.pending.iter().any(|pending| pending.is_running(now));
@@ -138,8 +146,8 @@ impl Draft<'_> {
         group.pending.len() < PENDING_MAX || (self.context.has_timers() && can_evict())
     }
 
-    /// Makes a place among the pending deliveries, and returns the offset that has left. Of those that no consumer
-    /// holds, the one that is due last waits in a timer.
+    /// Frees a slot among the group's pending deliveries, and returns the offset that was removed. Of the deliveries
+    /// that no consumer holds, the one that is due last is moved to a retry timer.
     fn evict(&mut self, change: &mut GroupChange<'_>) -> PlanResult<u64> {
         let idle =
             change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.context.time));
@@ -154,16 +162,18 @@ impl Draft<'_> {
         Ok(pending.offset)
     }
 
-    /// About the number of offsets that claims would take now, or declare dead. It is 0 only if they would do neither.
+    /// Estimates the number of messages that claims would deliver or dead-letter right now. Returns 0 only if a claim
+    /// would do neither.
     pub(super) fn claimable(&mut self, name: &Name, group: &Group) -> u64 {
         let now = self.context.time;
-        // Only claims carry a search on.
+        // Only claims advance the search for parked messages, so an unfinished search counts as claimable.
         let new = self.count_listed_from(group.next) + u64::from(self.needs_search(group.next));
         if self.extra.is_ordered {
             return u64::from(self.next_in_order(group).is_some() || (new > 0 && group.pending.is_empty()));
         }
 
-        // From level 4 on a claim can move idle deliveries into timers, so only running ones keep a new message out.
+        // From level 4 on, a claim can move idle deliveries to timers, so only in-flight deliveries block a new
+        // message.
         let taken = if self.context.has_timers() {
             group.pending.iter().filter(|pending| pending.is_running(now)).count()
         } else {
@@ -175,7 +185,8 @@ impl Draft<'_> {
             + if returns > 0 { returns.min(return_capacity(group, now) as u64) } else { 0 }
     }
 
-    /// A delivery is good beyond its time, until a claim takes the offset.
+    /// Applies a consumer's acknowledgements, and returns how many there were. A delivery can still be acknowledged
+    /// after its visibility timeout, until another claim takes the offset.
     pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> PlanResult<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {
@@ -224,8 +235,9 @@ impl Draft<'_> {
         Ok(deliveries.len())
     }
 
-    /// Takes the verdict on a delivery that has begun before a rewind, and returns whether it is such a one. However that
-    /// delivery ends, the group goes on at the place of the rewind.
+    /// Handles the acknowledgement of a delivery that started before a rewind. Returns `false` if `token` does not
+    /// belong to such a delivery. Whatever the delivery's result, the group resumes at the offset that it was rewound
+    /// to.
     fn settle_placeholder(&self, change: &mut GroupChange<'_>, token: u64, disposition: Verdict) -> bool {
         let group = &mut change.group;
         let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
@@ -235,7 +247,7 @@ impl Draft<'_> {
         let offset = group.pending[at].offset;
         match disposition {
             Verdict::Extend(time) => group.pending[at].due = self.context.after(time),
-            // Only a skip takes the group further while a placeholder waits.
+            // Only a skip can advance the group while a placeholder is pending.
             _ if group.next > offset + 1 => change.settled.push(group.pending.remove(at).offset),
             _ => group.pending[at] = PendingDelivery { offset, token: 0, due: LogTime(0), attempts: 0 },
         }
@@ -257,7 +269,7 @@ impl Draft<'_> {
         group.pending.iter().position(PendingDelivery::is_placeholder)
     }
 
-    /// Ends a delivery that has failed. Its message dies, or comes again after the pause.
+    /// Finishes a failed delivery attempt. The message is either dead-lettered, or redelivered after `retry_delay`.
     fn end_attempt(
         &mut self,
         change: &mut GroupChange<'_>,
@@ -266,7 +278,7 @@ impl Draft<'_> {
         is_final: bool,
     ) -> PlanResult<()> {
         let group = &mut change.group;
-        // If the group has no room for further dead messages, the message is retried instead of being lost.
+        // If the group's dead-letter list is full, retry the message rather than lose it.
         if (is_final || self.is_exhausted(&group.pending[at])) && group.dead.count() < DEAD_MAX {
             group.dead.insert(group.pending.remove(at).offset);
             return Ok(());
@@ -276,8 +288,8 @@ impl Draft<'_> {
         group.pending[at].token = 0;
         group.pending[at].due = self.context.after(retry_delay);
 
-        // Further retries wait in timers, so that they leave the record's places to new messages. An ordered topic
-        // keeps its retry in the record, where it holds the later messages back.
+        // Additional retries wait in timers, which leaves the slots in the group's record free for new messages. An
+        // ordered topic keeps its retry in the record, where it blocks later messages.
         if self.context.has_timers() && !self.extra.is_ordered && waiting >= RETRIES_PENDING_MAX {
             self.move_to_timer(change, at)?;
         }
@@ -288,7 +300,8 @@ impl Draft<'_> {
         Ok(GroupChange { name, group: self.group(name)?, settled: Vec::new() })
     }
 
-    /// Ends a command. `count` is the number of messages that it has named or asked for.
+    /// Finishes a command's changes to a group: frees settled messages, moves due retries back into the group's record,
+    /// and returns the updated group. `count` is the number of messages that the command named or requested.
     fn end(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
         let GroupChange { name, mut group, settled } = change;
         self.free_settled(name, &settled)?;

@@ -1,11 +1,11 @@
-//! A partition while a command or an expiry changes it. A draft reads records, and collects writes. It changes nothing
-//! itself, so a refusal only has to drop it.
+//! The working state of a topic partition while a command or an expiry is being planned. A draft reads records and
+//! collects writes without applying them, so rejecting a command only requires dropping the draft.
 //!
-//! Invariant: a queue deletes a message only when all its groups have settled it and no retry waits for it, unless
-//! age, a limit or a purge drops it.
+//! Invariant: a queue only deletes a message once all of its groups have settled it and no retry is waiting for it,
+//! unless the message is dropped by age, by a limit or by a purge.
 //!
-//! The head may name a message whose key is gone, because somebody has deleted it. A consumer settles such an offset
-//! unread, and the head forgets it when it is the oldest and room is needed.
+//! The head may list a message whose key no longer exists, because a client deleted it directly. A consumer settles
+//! such an offset without reading it. The head unlists it once it is the oldest and space is needed.
 
 use std::collections::BTreeMap;
 
@@ -17,35 +17,37 @@ use crate::model::{
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
-/// The key `clock` lasts at least so long, so that a busy partition seldom writes it.
+/// Minimum time to live of a partition's `clock` key, in milliseconds, so that a busy partition rarely has to rewrite
+/// it.
 const CLOCK_MILLIS_MIN: u64 = 60_000;
 
-/// A group with more pending deliveries forgets those whose messages are gone. One command can't fill the other places.
+/// Number of pending deliveries above which a consumer group discards those whose messages no longer exist, even if
+/// they are in flight. A single command cannot fill the slots that remain above this threshold.
 pub const PENDING_PRUNE_THRESHOLD: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 
-/// Reads the entry of a key.
+/// A callback that reads a key's entry from the shard's state.
 pub type Lookup<'a> = &'a mut dyn FnMut(&Key) -> Option<Entry>;
 
 pub(super) type PlanResult<T> = Result<T, Refusal>;
 
-/// The moment at which a command runs.
+/// The context in which a topic command runs: the shard's time, next revision and feature level.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
-    /// The shard's time.
+    /// The current shard time.
     pub time: LogTime,
-    /// The revision that the first of its writes will get.
+    /// The revision that the command's first write will get.
     pub revision: Revision,
-    /// The shard's level, whose rules apply.
+    /// The shard's feature level, which determines the topic rules that apply.
     pub level: Level,
 }
 
 impl Moment {
-    /// Whether the rules of level 4 apply.
+    /// Returns whether the shard's level supports topic timers (level 4 or higher).
     pub(super) fn has_timers(self) -> bool {
         self.level >= Level::TOPIC_TIMERS
     }
 
-    /// Whether the rules of level 5 apply.
+    /// Returns whether messages stay listed in their partition while waiting for a retry (level 5 or higher).
     pub(super) fn lists_retries(self) -> bool {
         self.level >= Level::LISTED_RETRIES
     }
@@ -54,24 +56,25 @@ impl Moment {
         LogTime(self.time.0.saturating_add(span.millis() * 1_000))
     }
 
-    /// The time to live of a key that must not expire before this time.
+    /// Returns the time to live for a key that must not expire before `time`.
     pub(super) fn until(self, time: LogTime) -> Ttl {
         Ttl::clamped(time.0.saturating_sub(self.time.0).div_ceil(1_000))
     }
 }
 
-/// One write of a command.
+/// A write to be applied as part of a topic command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlannedWrite {
-    /// Sets a key.
+    /// Sets a key to a value, with an optional time to live.
     Put(Key, Value, Option<Ttl>),
-    /// Sets a group. Watches get the change without the value, which is long and would push others out of the history.
+    /// Sets a consumer group's record. Watches receive the change without the value, which is large and would evict
+    /// other changes from the watch history.
     PutGroup(Key, Value),
-    /// Deletes a key, if it is there.
+    /// Deletes a key if it exists.
     Delete(Key),
 }
 
-/// A partition, as a command has changed it so far.
+/// The working state of a topic partition while a command is being planned, including the writes collected so far.
 pub(super) struct Draft<'a> {
     pub(super) partition: &'a Partition,
     pub(super) lookup: Lookup<'a>,
@@ -79,17 +82,17 @@ pub(super) struct Draft<'a> {
     pub(super) head: Head,
     pub(super) is_head_changed: bool,
     pub(super) extra: Extra,
-    /// As it is stored.
+    /// The partition's `extra` record as it is stored, before this command's changes.
     old_extra: Extra,
     pub(super) pages: Pages,
-    /// The offsets whose retries it has dropped, until [`Self::free_unpinned`] has looked at them.
+    /// The offsets whose retries this command dropped, and which [`Self::free_unpinned`] has not processed yet.
     pub(super) unpinned: Vec<u64>,
-    /// The groups and the pins that it has changed.
+    /// The consumer groups that this command has modified. `pins` likewise holds the modified pins.
     groups: Vec<(Name, Group)>,
     pins: BTreeMap<u64, Pin>,
-    /// The writes of all other keys.
+    /// The writes collected so far for keys that the draft does not track in other fields.
     pub(super) writes: Vec<PlannedWrite>,
-    /// The number of old messages that it may still delete.
+    /// Number of old messages that this command may still delete, which bounds its work.
     pub(super) deletions_left: usize,
 }
 
@@ -112,7 +115,7 @@ impl<'a> Draft<'a> {
         Ok(draft)
     }
 
-    /// A copy with another extra record, on which a step can be tried for its lookups.
+    /// Returns a copy of the draft with a different `extra` record, for a dry run that reveals which keys a step reads.
     pub(super) fn trial(&mut self, extra: Extra) -> Draft<'_> {
         let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.context, self.lookup);
         trial.pages = self.pages.clone();
@@ -138,7 +141,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Reads a record of this topic.
+    /// Reads and decodes a record. Returns `None` if the key is absent or the record belongs to another topic with the
+    /// same name.
     pub(super) fn read<R: Record>(&mut self, key: &Key) -> PlanResult<Option<R>> {
         let found = (self.lookup)(key).map(R::of_entry).transpose().map_err(|_| Refusal::Damaged)?;
         Ok(found.filter(|(topic_id, _)| *topic_id == self.head.topic_id).map(|(_, record)| record))
@@ -148,10 +152,10 @@ impl<'a> Draft<'a> {
         self.writes.push(PlannedWrite::Put(key, record.to_value(self.head.topic_id), ttl));
     }
 
-    /// A group without its offsets that were dropped. A running delivery stays, so that its consumer can end it,
-    /// unless other messages may need its place.
+    /// Loads a consumer group, removing the offsets of messages that the partition has dropped. An in-flight delivery
+    /// is kept so that its consumer can still acknowledge it, unless other messages may need its slot.
     ///
-    /// The caller gives a changed group back by [`Self::put_group`].
+    /// If the caller modifies the group, it must store it with [`Self::put_group`].
     pub(super) fn group(&mut self, name: &Name) -> PlanResult<Group> {
         if let Some(at) = self.groups.iter().position(|(changed, _)| changed == name) {
             return Ok(self.groups.remove(at).1);
@@ -160,8 +164,8 @@ impl<'a> Draft<'a> {
             return Err(Refusal::NoGroup);
         }
 
-        // Limits, age and purges drop messages without touching the groups. A group catches up with that here, when it
-        // is next read.
+        // Limits, expiry and purges drop messages without updating the groups. Each group catches up lazily here, when
+        // it is next read.
         let mut group = read_group(self.partition, &self.head, name, self.lookup)?;
         let stored = &self.head.stored;
         group.pending.retain(|pending| pending.is_running(self.context.time) || stored.contains(pending.offset));
@@ -178,7 +182,8 @@ impl<'a> Draft<'a> {
         self.groups.push((name.clone(), group));
     }
 
-    /// The groups, with the changes that [`Self::put_group`] has brought. Below level 5 they are as they are stored.
+    /// Loads all consumer groups except `own`. From level 5 on, they include the changes made with [`Self::put_group`].
+    /// Below that level, they are returned as stored.
     pub(super) fn groups_except(&mut self, own: Option<&Name>) -> PlanResult<Vec<Group>> {
         let mut groups = Vec::new();
         for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
@@ -190,7 +195,8 @@ impl<'a> Draft<'a> {
         Ok(groups)
     }
 
-    /// The pin of a message. Most partitions have no retry outside their groups, and so need no lookup.
+    /// Returns the pin that counts the waiting retries of the message at `offset`. Most partitions have no retries
+    /// outside their group records, and so need no lookup.
     pub(super) fn pin(&mut self, offset: u64) -> PlanResult<Pin> {
         match self.pins.get(&offset) {
             Some(pin) => Ok(*pin),
@@ -203,7 +209,8 @@ impl<'a> Draft<'a> {
         self.pins.insert(offset, pin);
     }
 
-    /// In a queue: frees those of the offsets that this group has just settled which no other group needs.
+    /// If the topic is a queue, frees the messages that group `name` has just settled and that no other group still
+    /// needs.
     pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> PlanResult<()> {
         settled.iter().for_each(|offset| self.record_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
@@ -215,14 +222,16 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// In a queue: frees the messages of dropped retries that no group needs. Returns the number of deleted ones.
+    /// If the topic is a queue, frees the messages whose retries were dropped and that no group still needs. Returns
+    /// the number of messages deleted.
     pub(super) fn free_unpinned(&mut self) -> PlanResult<usize> {
         let unpinned = std::mem::take(&mut self.unpinned);
         if unpinned.is_empty() || !self.head.limits.is_queue || self.head.groups.is_empty() {
             return Ok(0);
         }
 
-        // A damaged group must not hold up the timers of an expiry. The sweep after its removal frees the messages.
+        // A corrupt group must not block the timers of an expiry. The sweep that follows the group's removal frees the
+        // messages.
         let Ok(groups) = self.groups_except(None) else { return Ok(0) };
         let before = self.count_listed();
         for offset in unpinned {
@@ -233,7 +242,7 @@ impl<'a> Draft<'a> {
         Ok(before.saturating_sub(self.count_listed()) as usize)
     }
 
-    /// Deletes a message that all groups have settled, unless a retry waits for it.
+    /// Deletes a message that all groups have settled, unless a retry is still waiting for it.
     pub(super) fn free(&mut self, offset: u64) -> PlanResult<()> {
         self.record_scattered(offset);
         let pin = self.pin(offset)?;
@@ -245,7 +254,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Deletes a listed message. Its retries will find it gone.
+    /// Unlists a message and deletes its key. Any of its waiting retries will later find that the message is gone.
     pub(super) fn delete(&mut self, offset: u64) {
         let key = self.partition.message(offset);
         let bytes = self.bytes_of(&key);
@@ -258,37 +267,38 @@ impl<'a> Draft<'a> {
         (self.lookup)(key).map(|entry| entry.value.as_bytes().len() as u64)
     }
 
-    /// Takes a message off the list, and returns whether it was there. If its key is gone, its bytes are
-    /// estimated by the average.
+    /// Removes an offset from the partition's list of stored messages, and returns whether it was listed. If `bytes` is
+    /// `None` because the key no longer exists, the average message size is subtracted instead.
     pub(super) fn forget(&mut self, offset: u64, bytes: Option<u64>) -> bool {
         if !self.unlist(offset) {
             return false;
         }
         let bytes = bytes.unwrap_or_else(|| self.head.bytes / (self.count_listed() + 1));
 
-        // An empty partition has 0 bytes, which also clears the error of earlier estimates.
+        // Reset an empty partition to 0 bytes, which also clears any error from earlier estimates.
         let is_empty = self.head.stored.first().is_none() && self.pages.index.pages.is_empty();
         self.head.bytes = if is_empty { 0 } else { self.head.bytes.saturating_sub(bytes) };
         self.is_head_changed = true;
         true
     }
 
-    /// Makes the shard's time outlast restarts until the deliveries of these groups are due. Replicas note and exchange
-    /// that time only while a key has a deadline.
+    /// Returns a write that creates the partition's `clock` key, if one is needed to preserve the shard time across
+    /// restarts until these groups' deliveries are due. Replicas only record and exchange the shard time while some key
+    /// has a deadline.
     pub(super) fn clock_for<'g>(&mut self, groups: impl Iterator<Item = &'g Group>) -> Option<PlannedWrite> {
         let last = groups.flat_map(|group| &group.pending).map(|pending| pending.due).max()?;
         if last <= self.context.time {
             return None;
         }
 
-        // A key that exists is left alone. When it expires, `take_expired` sets it again if a delivery is still to come
-        // due.
+        // Leave an existing key unchanged. When it expires, `take_expired` recreates it if any delivery is still due in
+        // the future.
         let key = self.partition.clock();
         let ttl = Ttl::clamped(self.context.until(last).millis().max(CLOCK_MILLIS_MIN));
         (self.lookup)(&key).is_none().then(|| PlannedWrite::Put(key, Value::default(), Some(ttl)))
     }
 
-    /// All its writes, in their order.
+    /// Finishes the draft and returns all of its writes, in the order in which they must be applied.
     pub(super) fn finish(mut self) -> PlanResult<Vec<PlannedWrite>> {
         self.free_unpinned()?;
         self.write_pages()?;
@@ -296,7 +306,7 @@ impl<'a> Draft<'a> {
         let groups = std::mem::take(&mut self.groups);
         let mut writes = Vec::with_capacity(groups.len() + self.writes.len() + 1);
 
-        // Groups come first, because each record names its own revision.
+        // Group records come first, because each one embeds the revision that it will be written at.
         for (revision, (name, group)) in (self.context.revision.0..).zip(&groups) {
             writes
                 .push(PlannedWrite::PutGroup(self.partition.group(name), value_of(group.encode(Revision(revision)))?));
@@ -314,8 +324,8 @@ impl<'a> Draft<'a> {
             });
         }
 
-        // A record beyond its bounds would not decode again, and the partition would refuse all later commands. Only
-        // this command is refused instead.
+        // A record that exceeds its limits could not be decoded again, so the partition would reject all later
+        // commands. Reject just this command instead.
         if self.extra != self.old_extra {
             let record = self.extra.is_within_bounds().then(|| self.extra.encode()).ok_or(Refusal::Damaged)?;
             writes.push(PlannedWrite::Put(self.partition.extra(), value_of(record)?, None));
@@ -333,7 +343,8 @@ fn value_of(record: Vec<u8>) -> PlanResult<Value> {
     Value::new(record).map_err(|_| Refusal::Damaged)
 }
 
-/// A group without a record has had no delivery. One that is ahead of its head would skip messages to come.
+/// Reads a consumer group's record. A missing record means that the group has had no deliveries yet. A group whose
+/// position is past the head's is treated as corrupt, because it would skip future messages.
 fn read_group(partition: &Partition, head: &Head, name: &Name, lookup: Lookup<'_>) -> PlanResult<Group> {
     let group = lookup(&partition.group(name)).map_or(Ok(Group::default()), Group::decode);
     group.ok().filter(|group| group.next <= head.next).ok_or(Refusal::Damaged)

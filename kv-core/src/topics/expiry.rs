@@ -1,7 +1,8 @@
-//! The rules for keys of a partition that expire. They run in the entry of the expiry, so no crash can part the two.
+//! Handles the expiry of a topic partition's keys. This runs as part of the log entry that expires the keys, so the
+//! expiry and its effects are atomic even across a crash.
 //!
-//! Invariant: a timer of a topic that exists fires exactly once. If the partition can't take it, as in the middle of an
-//! import, the timer starts again.
+//! Invariant: a timer of an existing topic fires exactly once. If the partition can't process it yet, for example in
+//! the middle of an import, the timer is restarted.
 
 use super::draft::{Draft, Lookup, Moment, PlanResult, PlannedWrite};
 use crate::model::{
@@ -10,27 +11,28 @@ use crate::model::{
     types::{Entry, Key, Ttl},
 };
 
-/// A timer that its partition can't take fires again after so long.
+/// Delay in milliseconds before a timer fires again when its partition can't process it yet.
 const RENEWAL_MILLIS: u64 = 60_000;
 
-/// A key of a partition that has expired, and is deleted already.
+/// A topic partition's key that has expired and was already deleted.
 #[derive(Clone, Debug)]
 pub enum ExpiredKey {
-    /// A message that has reached its greatest age.
+    /// A message that exceeded the topic's maximum age.
     Message {
-        /// Its offset.
+        /// The offset of the expired message.
         offset: u64,
-        /// Its bytes.
+        /// The size of the expired message, in bytes.
         bytes: u64,
     },
-    /// A timer, with its entry.
+    /// A timer for a delayed message or a retry, with the entry that its key held.
     Timer(Slot, Entry),
-    /// The key that keeps the shard's time running.
+    /// The partition's `clock` key, whose deadline keeps the shard time running.
     Clock,
 }
 
 impl ExpiredKey {
-    /// The partition and the role of a key whose expiry has a rule at this level.
+    /// Returns the partition that a key belongs to and the key's role, or `None` if the key's expiry needs no topic
+    /// handling at this feature level.
     #[must_use]
     pub fn classify(key: &Key, level: Level) -> Option<(Partition, KeyKind)> {
         Partition::of_key(key.as_bytes()).filter(|(_, kind)| match kind {
@@ -40,7 +42,7 @@ impl ExpiredKey {
         })
     }
 
-    /// All that the rule needs of such a key.
+    /// Captures the information needed to handle a key's expiry, given the key's role and its last entry.
     #[must_use]
     pub fn of(kind: KeyKind, entry: Entry) -> Self {
         match kind {
@@ -50,7 +52,8 @@ impl ExpiredKey {
         }
     }
 
-    /// The bytes of the message that a key will append when it expires.
+    /// Returns the size in bytes of the delayed message that is appended when this timer key expires, or 0 for any
+    /// other key.
     #[must_use]
     pub fn appended_bytes(key: &Key) -> u64 {
         match Partition::of_key(key.as_bytes()) {
@@ -60,7 +63,7 @@ impl ExpiredKey {
     }
 }
 
-/// The writes that follow from the keys of a partition that one entry has expired.
+/// Returns the follow-up writes for the keys of one partition that a single log entry expired.
 pub fn after_expiry(
     partition: &Partition,
     expired: &[ExpiredKey],
@@ -69,8 +72,8 @@ pub fn after_expiry(
 ) -> Vec<PlannedWrite> {
     let planned = Draft::open(partition, 0, context, lookup).and_then(|draft| draft.take_expired(expired));
 
-    // An expiry can't be refused: its keys are deleted already. If the partition is missing or damaged, its timers are
-    // set again, so that their messages are not lost.
+    // An expiry can't be rejected, because its keys are already deleted. If the partition is missing or corrupt,
+    // restart its timers so that their messages are not lost.
     planned.unwrap_or_else(|_| {
         let timers = expired.iter().filter_map(|expired| match expired {
             ExpiredKey::Timer(slot, entry) if Timer::decode(entry.clone()).is_ok() => {
@@ -88,7 +91,7 @@ fn renewal(partition: &Partition, slot: Slot, entry: &Entry) -> PlannedWrite {
 
 impl Draft<'_> {
     fn take_expired(mut self, expired: &[ExpiredKey]) -> PlanResult<Vec<PlannedWrite>> {
-        // Messages go first, so that no retry brings one back that is gone.
+        // Handle expired messages first, so that a retry does not bring back a message that is gone.
         let mut lowest = None;
         for expired in expired {
             if let ExpiredKey::Message { offset, bytes } = *expired {
@@ -96,8 +99,7 @@ impl Draft<'_> {
                 lowest = Some(offset.min(lowest.unwrap_or(u64::MAX)));
             }
         }
-        // An older message whose key is gone will never expire, so the head forgets it here. No existing key is
-        // deleted.
+        // An older message whose key was deleted will never expire, so unlist it here. This deletes no existing key.
         while lowest.is_some() && self.deletions_left > 0 && self.next_listed(0) < lowest && self.drop_oldest(false) {}
 
         for expired in expired {
@@ -105,7 +107,7 @@ impl Draft<'_> {
                 ExpiredKey::Message { .. } => {}
                 ExpiredKey::Timer(slot, entry) => self.fire(*slot, entry),
                 ExpiredKey::Clock => {
-                    // A damaged group must not hold up the timers of this expiry.
+                    // A corrupt group must not block the timers of this expiry.
                     let groups = self.groups_except(None).unwrap_or_default();
                     let renewed = self.clock_for(groups.iter());
                     self.writes.extend(renewed);
@@ -116,7 +118,7 @@ impl Draft<'_> {
     }
 
     fn message_expired(&mut self, offset: u64, bytes: u64) -> PlanResult<()> {
-        // A message that is not listed may be parked. Then its pin and the parked amount count it.
+        // An unlisted message may be parked, in which case its pin and the parked totals account for it.
         if !self.forget(offset, Some(bytes)) {
             if self.take_parked(offset)?.is_none() {
                 return Ok(());
@@ -131,11 +133,13 @@ impl Draft<'_> {
         let Ok((topic_id, timer)) = Timer::decode(entry.clone()) else { return };
         let is_own = topic_id == self.head.topic_id;
 
-        // An import may write a timer before the record that counts it. Until the import ends, the head has the id 0.
+        // An import may write a timer before the record that counts it. Until the import finishes, the head's topic id
+        // is 0.
         let is_counted = is_own && self.extra.counter > 0;
         let must_wait = match timer {
             Timer::Message(message) if is_counted => {
-                // The leader has bounded this expiry by the bytes in the keys. A timer with other bytes is forged.
+                // The leader limited the size of this expiry based on the byte counts in the timer keys. A timer whose
+                // message has a different size is forged.
                 let length = message.as_bytes().len() as u64;
                 if matches!(slot, Slot::Timer { bytes, .. } if bytes == length) {
                     self.extra.delayed.remove(length);
@@ -144,7 +148,7 @@ impl Draft<'_> {
                 false
             }
             Timer::Retry(retry) if is_counted => self.retry_is_due(retry).is_err(),
-            // The timer waits for the end of an import. One of another topic with this name is dropped.
+            // Restart the timer until the import finishes. Drop it if it belongs to another topic with the same name.
             _ => is_own || self.head.topic_id == 0,
         };
         self.writes.extend(must_wait.then(|| renewal(self.partition, slot, entry)));

@@ -1,10 +1,11 @@
-//! The list of a partition's stored offsets, which all groups and limits go by.
+//! The list of a partition's stored message offsets, on which all consumer groups and limits are based.
 //!
-//! The head holds the list as ranges. When a queue deletes the messages between its waiting retries, each retry becomes a
-//! range of its own. So from level 5 on, a crowded head moves ranges into [pages](Page). That changes only where an
-//! offset is written down: the rules see one list.
+//! The head stores the list as ranges. When a queue deletes the messages between its waiting retries, each retry
+//! becomes a separate range. From level 5 on, a head with too many ranges therefore spills some into [pages](Page).
+//! This only changes where an offset is stored: the topic logic still sees a single list.
 //!
-//! Invariant: an offset that is pending or dead for a group is in the head. So reading a group needs no page.
+//! Invariant: an offset that is pending or dead-lettered in any group is stored in the head, so loading a group never
+//! requires a page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,50 +15,52 @@ use crate::model::{
     topic::{Index, Offsets, PAGES_MAX, Page},
 };
 
-/// A head with more ranges than this moves some into pages.
+/// Number of offset ranges in a partition's head above which some are spilled into pages.
 pub(super) const HEAD_RANGES_MAX: usize = 256;
 
-/// The pages while a command changes them.
+/// The working state of a partition's offset pages while a command is being planned.
 #[derive(Clone, Default)]
 pub(super) struct Pages {
     pub(super) index: Index,
-    /// As it is stored.
+    /// The page index as it is stored, before this command's changes.
     old_index: Index,
     loaded: BTreeMap<u64, Offsets>,
     changed: BTreeSet<u64>,
-    /// The pages among whose offsets the head may have gained ranges.
+    /// The numbers of the pages in whose offset span this command may have added ranges to the head.
     scattered: BTreeSet<u64>,
-    /// A page is missing or unreadable. It counts as empty, and the command is refused at its end.
+    /// Whether a page was missing or unreadable. Such a page is treated as empty, and the command is rejected when it
+    /// finishes.
     is_corrupt: bool,
 }
 
 impl Draft<'_> {
-    /// Reads the index, if the partition can have one.
+    /// Loads the partition's page index, unless the partition cannot have one.
     pub(super) fn open_pages(&mut self) -> PlanResult<()> {
         if !self.context.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
             return Ok(());
         }
         let index: Index = self.read(&self.partition.index())?.unwrap_or_default();
 
-        // The record counts the offsets of pages as parked, so that older clients count them too. A draft does not.
+        // The stored `extra` record counts paged offsets as parked, so that older clients include them. The draft
+        // tracks them separately.
         self.extra.parked.count = self.extra.parked.count.saturating_sub(index.count());
         self.pages.old_index = index.clone();
         self.pages.index = index;
         Ok(())
     }
 
-    /// The number of listed offsets.
+    /// Returns the number of listed offsets, in both the head and the pages.
     pub(super) fn count_listed(&self) -> u64 {
         self.head.stored.count() + self.pages.index.count()
     }
 
-    /// The number of listed offsets from this one on.
+    /// Returns the number of listed offsets at or above `offset`.
     pub(super) fn count_listed_from(&mut self, offset: u64) -> u64 {
         let in_page = self.page_of(offset).map_or(0, |page| page.count_from(offset));
         self.head.stored.count_from(offset) + in_page + self.pages.index.count_after(offset)
     }
 
-    /// The lowest listed offset from this one on.
+    /// Returns the lowest listed offset at or above `offset`.
     pub(super) fn next_listed(&mut self, offset: u64) -> Option<u64> {
         let in_head = self.head.stored.from(offset).next();
         let mut in_page = self.page_of(offset).and_then(|page| page.from(offset).next());
@@ -69,12 +72,13 @@ impl Draft<'_> {
         in_head.into_iter().chain(in_page).min()
     }
 
-    /// Takes an offset off the list, and returns whether it was there.
+    /// Removes an offset from the head or its page, and returns whether it was listed.
     pub(super) fn unlist(&mut self, offset: u64) -> bool {
         self.head.stored.remove(offset) || self.take_from_page(offset)
     }
 
-    /// Makes the head name an offset that a group is about to hold. Returns false if the offset is not listed.
+    /// Ensures that an offset is stored in the head rather than in a page, before a group starts referring to it.
+    /// Returns `false` if the offset is not listed.
     pub(super) fn move_into_head(&mut self, offset: u64) -> bool {
         if self.head.stored.contains(offset) {
             return true;
@@ -87,11 +91,12 @@ impl Draft<'_> {
         true
     }
 
-    /// Notes that the head may have gained a range at this offset.
+    /// Records that the head may have gained a range at `offset`, which makes that offset's page a candidate for
+    /// spilling.
     pub(super) fn record_scattered(&mut self, offset: u64) {
-        // Without retries only pending and dead messages are scattered, and those must stay in the head.
+        // Without retries, only pending and dead-lettered messages fragment the list, and those must stay in the head.
         if self.context.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
-            // The page is read now, so that the trial runs of `lookups` name it.
+            // Read the page now, so that the dry runs in `lookups` prefetch it.
             self.page_of(offset);
             self.pages.scattered.insert(Page::number_of(offset));
         }
@@ -115,7 +120,7 @@ impl Draft<'_> {
         Some(self.page(number))
     }
 
-    /// A page that the index names.
+    /// Returns the offsets in a page that the index lists, loading the page on first use.
     fn page(&mut self, number: u64) -> &mut Offsets {
         if !self.pages.loaded.contains_key(&number) {
             let Page(offsets) = self.read(&self.partition.page(number)).ok().flatten().unwrap_or_default();
@@ -128,7 +133,7 @@ impl Draft<'_> {
         self.pages.loaded.entry(number).or_default()
     }
 
-    /// Moves ranges of a crowded head into the pages where this command has scattered offsets.
+    /// If the head has too many ranges, moves some of them into the pages whose offsets this command fragmented.
     fn spill_head_to_pages(&mut self) {
         let scattered = std::mem::take(&mut self.pages.scattered);
         let has_capacity = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
@@ -136,14 +141,14 @@ impl Draft<'_> {
             return;
         }
 
-        // A damaged group refuses its own commands. It must not hold up the timers of an expiry.
+        // A corrupt group causes its own commands to be rejected, but must not block the timers of an expiry.
         let Ok(groups) = self.groups_except(None) else { return };
         let mut held = BTreeSet::new();
         for group in &groups {
             held.extend(group.pending.iter().map(|pending| pending.offset).chain(group.dead.from(0)));
         }
 
-        // The newest range stays, since each publish extends it.
+        // The newest range stays in the head, since every publish extends it.
         let next = self.head.next;
         let moved = self.head.stored.extract(|range| {
             let number = Page::number_of(range.start);
@@ -160,7 +165,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Ends a command with the writes of the pages and their index.
+    /// Adds the writes for the modified pages and the page index at the end of a command.
     pub(super) fn write_pages(&mut self) -> PlanResult<()> {
         self.spill_head_to_pages();
         let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);

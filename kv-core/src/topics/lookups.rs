@@ -1,7 +1,8 @@
-//! Names the keys that an entry will read in a partition, so that a replica can fetch them before it applies the entry.
+//! Predicts which keys a log entry will read in a topic partition, so that a replica can prefetch them before applying
+//! the entry.
 //!
-//! This is far cheaper than planning each command, and does not depend on which of them run. It may name too many keys.
-//! One that it misses only makes a turn wait for the disk.
+//! This is much cheaper than planning each command, and does not depend on which commands actually execute. The
+//! prediction may include unnecessary keys. Missing a key only makes the event loop wait for the disk.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,9 @@ use crate::model::{
     types::{Entry, Key, Revision, Value},
 };
 
-/// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
-/// them. The entry also expires these keys of the partition.
+/// Calls `lookup` for each key that one log entry may read in a partition, as far as this can be determined from the
+/// records that `lookup` returns. `actions` are the entry's commands on the partition, and `expired` are the
+/// partition's keys that the entry expires.
 pub fn prefetch_keys(
     partition: &Partition,
     actions: &[&TopicAction],
@@ -26,13 +28,13 @@ pub fn prefetch_keys(
     context: Moment,
     lookup: Lookup<'_>,
 ) {
-    // An expiry reads these keys even if the head is damaged.
+    // An expiry reads these keys even if the head is corrupt.
     context.has_timers().then(|| lookup(&partition.extra()));
     if context.lists_retries() && !expired.is_empty() {
         lookup(&partition.index());
     }
 
-    // The entry may create the head before its commands run, so a partition without one counts as new.
+    // The entry may create the head before its commands run, so treat a partition without a head as a new one.
     let mut lookup = |key: &Key| lookup(key).or_else(|| (key == partition.head()).then(new_head)?);
     let Ok(draft) = Draft::open(partition, 0, context, &mut lookup) else { return };
     let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
@@ -69,14 +71,14 @@ struct Lookups<'a> {
     draft: Draft<'a>,
     actions: &'a [&'a TopicAction],
     may_be_queue: bool,
-    /// The messages that the entry may settle, park or bring back.
+    /// The offsets of the messages that the log entry may settle, park or requeue.
     offsets: Vec<u64>,
-    /// Whether the partition has retries outside its groups, or may get some in this entry.
+    /// Whether the partition has retries outside its group records, or may get some from this log entry.
     has_pins: bool,
 }
 
 impl Lookups<'_> {
-    /// The keys that the commands name.
+    /// Prefetches the keys that the commands refer to directly.
     fn prefetch_actions(&mut self) {
         let partition = self.draft.partition;
         let has_timers = self.draft.context.has_timers();
@@ -116,7 +118,7 @@ impl Lookups<'_> {
         }
     }
 
-    /// The return entries that the commands may take, and the deliveries that claims may evict.
+    /// Prefetches the return queue entries that the commands may dequeue, and the deliveries that claims may evict.
     fn prefetch_groups(&mut self) {
         let actions = self.actions;
         let swept = OFFSETS_MAX * actions.len();
@@ -139,7 +141,7 @@ impl Lookups<'_> {
                 .take(cancelled + taken.sum::<usize>())
                 .for_each(|slot| self.prefetch_slot(slot));
 
-            // The end of a rewind's placeholder may settle a message that no command names.
+            // Finishing a rewind's placeholder delivery may settle a message that no command refers to.
             if self.draft.extra.is_ordered
                 && self.may_be_queue
                 && let Ok(group) = self.draft.group(name)
@@ -157,7 +159,8 @@ impl Lookups<'_> {
         retired.into_iter().for_each(|slot| self.prefetch_slot(slot));
     }
 
-    /// The deliveries that a full group may evict. `added` bounds the deliveries that the commands of the entry add.
+    /// Collects for prefetching the deliveries that a group may evict if it fills up. `added` is an upper bound on the
+    /// number of deliveries that the log entry's commands add.
     fn prefetch_evicted(&mut self, name: &Name, added: usize) {
         let entry = (self.draft.lookup)(&self.draft.partition.group(name));
         let retries = self.draft.extra.group(name).map_or(0, |extra| extra.retries);
@@ -191,7 +194,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// The messages and pins of [`Self::offsets`], and the groups that decide about them.
+    /// Prefetches the messages and pins for [`Self::offsets`], and the groups that determine whether those messages can
+    /// be freed.
     fn prefetch_offsets(&mut self, expired: usize) {
         let Draft { partition, lookup, head, context, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
@@ -211,7 +215,7 @@ impl Lookups<'_> {
         }
     }
 
-    /// The offsets from which the commands may walk through the list for their groups.
+    /// Returns the offsets from which the commands may start advancing their groups through the list of messages.
     fn places(&mut self) -> BTreeSet<u64> {
         let mut places = BTreeSet::new();
         let mut names = BTreeSet::new();
@@ -221,7 +225,7 @@ impl Lookups<'_> {
                 TopicAction::Rewind(_, offset) | TopicAction::Skip(_, offset) => {
                     places.insert(self.draft.head.next.min(*offset));
                 }
-                // A claim may add the group again.
+                // A later claim may recreate the group at offset 0.
                 TopicAction::RemoveGroup(_) => _ = places.insert(0),
                 _ => continue,
             }
@@ -234,7 +238,7 @@ impl Lookups<'_> {
         places
     }
 
-    /// The index, and the pages through which groups may move.
+    /// Prefetches the page index, and the pages through which consumer groups may advance.
     fn prefetch_pages(&mut self) {
         let partition = self.draft.partition;
         if self.actions.iter().any(|action| changes_settings(action)) {
@@ -246,7 +250,7 @@ impl Lookups<'_> {
 
         let steps = self.offsets.len() + self.actions.iter().map(|action| action.count()).sum::<usize>();
         for place in self.places() {
-            // All offsets of the first page may lie before the place.
+            // Don't count the first page, since all of its offsets may be below the starting offset.
             let first = Page::number_of(place);
             let mut passed = 0;
             for &(number, count) in self.draft.pages.index.pages_from(first) {
@@ -259,7 +263,8 @@ impl Lookups<'_> {
         }
     }
 
-    /// The pins that a search for parked messages reads, and the oldest messages after it.
+    /// Prefetches the pins that a search for parked messages reads, and the messages that would be the oldest after
+    /// that search.
     fn prefetch_search(&mut self, expired: usize) {
         if !self.draft.needs_search(0) {
             return;
@@ -271,7 +276,7 @@ impl Lookups<'_> {
             return;
         }
 
-        // If a step is refused, the real command will be refused too.
+        // Ignore errors: if a step is rejected here, the real command will be rejected too.
         let mut draft = self.draft.trial(self.draft.extra.clone());
         for _ in self.actions {
             let _ = draft.search_parked(from);
@@ -290,19 +295,20 @@ impl Lookups<'_> {
         new
     }
 
-    /// The oldest messages, which a sweep, a limit or a purge may delete.
+    /// Prefetches the oldest messages, which a sweep, a size limit or a purge may delete.
     fn prefetch_oldest(&mut self, expired: usize) {
         let actions = self.actions;
         let new = self.published();
         let purged = OFFSETS_MAX * actions.iter().filter(|action| matches!(action, TopicAction::Purge(_))).count();
         let changed = self.offsets.len() + expired;
 
-        // The settings decide which messages are deleted, and the entry may change them between two commands. So a
-        // trial runs for the stored settings, which `Sweep` stands for, and again after each change.
+        // The settings determine which messages are deleted, and the entry may change them between commands. Do one dry
+        // run with the stored settings (represented by `Sweep`), and another after each change.
         let draft = &mut self.draft;
         for change in [&TopicAction::Sweep].into_iter().chain(actions.iter().copied().filter(|it| changes_settings(it)))
         {
-            // Only the removal of a known group begins a sweep, and a claim of this entry may have added the group.
+            // Removing a group only starts a sweep if the group exists, and a claim in this entry may have just created
+            // it.
             if let TopicAction::RemoveGroup(name) = change
                 && let Some(claim) =
                     actions.iter().find(|it| matches!(it, TopicAction::Claim { group, .. } if group == name))
@@ -318,7 +324,7 @@ impl Lookups<'_> {
                 continue;
             }
 
-            // A new group ends a sweep, so room may be needed with and without one.
+            // A new group stops a sweep, so predict the messages to drop both with and without the sweep.
             let needs_sweep = draft.head.needs_sweep;
             for sweeps in [false, true].into_iter().filter(|sweeps| !sweeps || needs_sweep) {
                 let mut extra = draft.extra.clone();
@@ -327,7 +333,7 @@ impl Lookups<'_> {
                 let mut trial = draft.trial(extra);
                 trial.deletions_left = OFFSETS_MAX * actions.len() + changed;
 
-                // Only the lookups matter here. If a step is refused, the real command will be refused too.
+                // Only the lookups matter here. If a step is rejected, the real command will be rejected too.
                 if sweeps {
                     let _ = trial.sweep();
                 }
@@ -335,8 +341,8 @@ impl Lookups<'_> {
                     let _ = trial.drop_oldest_to_fit(new.plus(trial.extra.outside_head()));
                 }
 
-                // Any of these may be the oldest when a command checks that its key is still there. A message that the
-                // entry parks leaves no room, so that smaller ones may have to go for it.
+                // Any of these messages may be the oldest when a command checks that its key still exists. Parking a
+                // message frees no space, so smaller messages may have to be dropped in its place.
                 let deeper = if may_be_full && self.has_pins { trial.deletions_left } else { 0 };
                 let mut next = 0;
                 for _ in 0..1 + changed + purged + deeper {

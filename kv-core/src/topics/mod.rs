@@ -1,10 +1,10 @@
-//! The rules of topics: how commands and expiring keys change a partition.
+//! Topic logic: how commands and expiring keys change a partition.
 //!
-//! `model/topic` describes a partition's keys and records. The rules read them through a [`Lookup`], and return the writes
-//! to be done. They compute all keys that they touch without a scan, and change nothing themselves.
+//! `model/topic` defines a partition's keys and records. The code here reads them through a [`Lookup`] and returns the
+//! writes to apply, without modifying anything itself. It computes every key that it touches, and never scans.
 //!
-//! [`TopicCommand::plan`](crate::model::topic::TopicCommand::plan) has the rules of commands, and [`after_expiry`] those of
-//! keys that expire.
+//! [`TopicCommand::plan`](crate::model::topic::TopicCommand::plan) is the entry point for commands, and
+//! [`after_expiry`] for expired keys.
 
 mod availability;
 mod claims;

@@ -1,20 +1,23 @@
-//! Parked messages, which only level 4 makes. It takes a message off the list while nothing but retries keep it, and so
-//! hides it from new groups and from `drop-oldest`.
+//! Parked messages, which are only created at level 4. That level removes a message from the partition's list while
+//! only retries still need it, which hides it from new groups and from `drop-oldest`.
 //!
-//! Level 5 lists each again: when its retry ends, or earlier if somebody would pass over it. Only its pin tells of a parked
-//! message, and the rules can't scan. So they *search* the gaps of the list for pins, a part with each command. They begin
-//! at the newest offset, because the gap before the oldest message is as long as the queue's history.
+//! Level 5 lists each parked message again when its retry finishes, or earlier if an operation would otherwise skip it.
+//! The only trace of a parked message is its pin, and the topic logic can't scan keys. It therefore *searches* the gaps
+//! in the list for pins, incrementally with each command. The search starts at the newest offset, because the gap
+//! before the oldest message spans the queue's entire history.
 
 use super::draft::{Draft, PlanResult};
 use crate::model::topic::{MessageTotals, NUMBER_MAX, Pin};
 
-/// Most offsets that one command searches. The next one that needs the result goes on.
+/// Maximum number of offsets that one command searches for parked messages. The next command that needs the result
+/// resumes the search.
 const SEARCHED_OFFSETS_MAX: usize = 512;
 
 impl Draft<'_> {
-    /// The message keeps its key untouched, since the positions of subscribers depend on its revision.
+    /// Parks a message: removes it from the partition's list while a retry waits for it. The message's key is left
+    /// untouched, because subscribers' positions depend on its revision.
     pub(super) fn park(&mut self, offset: u64, pin: Pin) {
-        // A message whose key is gone already leaves the head, but there is nothing to park.
+        // If the message's key no longer exists, it is still unlisted, but there is nothing to park.
         let bytes = self.bytes_of(&self.partition.message(offset));
         if self.forget(offset, bytes)
             && let Some(bytes) = bytes
@@ -24,7 +27,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Takes a message out of the parked ones. If it was there, the caller gets its bytes, and must list or delete it.
+    /// Clears a message's parked status. If it was parked, returns its size in bytes, and the caller must either list
+    /// or delete it.
     pub(super) fn take_parked(&mut self, offset: u64) -> PlanResult<Option<u64>> {
         let pin = self.pin(offset)?;
         if let Some(bytes) = pin.parked_bytes {
@@ -34,7 +38,7 @@ impl Draft<'_> {
         Ok(pin.parked_bytes)
     }
 
-    /// Lists a message again, if it is parked.
+    /// Puts a parked message back on the partition's list. Does nothing if the message is not parked.
     pub(super) fn unpark(&mut self, offset: u64) -> PlanResult<()> {
         if let Some(bytes) = self.take_parked(offset)?
             && offset < self.head.next
@@ -48,19 +52,21 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Whether the list may lack messages from this offset on, which a search would find.
+    /// Returns whether there may be parked messages at or above offset `from` that the search has not found yet.
     pub(super) fn needs_search(&self, from: u64) -> bool {
         self.next_to_search() >= Some(from)
     }
 
-    /// Goes on with the search, down to this offset.
+    /// Continues the search for parked messages down to offset `from`, and lists those that it finds. Each call checks
+    /// a limited number of offsets.
     pub(super) fn search_parked(&mut self, from: u64) -> PlanResult<()> {
         for _ in 0..SEARCHED_OFFSETS_MAX {
             let Some(offset) = self.next_to_search().filter(|offset| *offset >= from) else { break };
             self.unpark(offset)?;
             self.pages.index.searched = Some(offset);
 
-            // Whatever is still counted at the end has lost its pin, and would take room for ever.
+            // Any message still counted as parked after the search has lost its pin, and would count towards the limits
+            // forever.
             if self.next_to_search().is_none() {
                 self.extra.parked = MessageTotals::default();
             }

@@ -1,6 +1,7 @@
-//! The rules of publishing: limits, delays and deduplication.
+//! Publishing logic: partition limits, delayed messages and deduplication.
 //!
-//! Invariant: a delayed message counts for the limits from its publish on. So its timer never meets a full partition.
+//! Invariant: a delayed message counts towards the limits from the moment it is published, so its timer never finds the
+//! partition full.
 
 use super::draft::{Draft, PlanResult, PlannedWrite};
 use crate::model::{
@@ -10,7 +11,7 @@ use crate::model::{
 };
 
 impl Draft<'_> {
-    /// Returns the offset of the first message.
+    /// Appends messages to the partition if its limits allow, and returns the offset of the first one.
     pub(super) fn append(&mut self, messages: &[Value]) -> PlanResult<u64> {
         self.admit(messages)?;
         let first = self.head.next;
@@ -21,8 +22,8 @@ impl Draft<'_> {
 
     pub(super) fn publish(&mut self, publishing: &Publishing) -> PlanResult<Publication> {
         let Publishing { messages, delay, id } = publishing;
-        // The id is checked before the limits, so that a repetition gets its first result even if the partition is full
-        // now.
+        // Check the deduplication id before the limits, so that a retry gets the original result even if the partition
+        // is full now.
         let id_key = id.as_ref().map(|id| self.partition.id(id));
         if let Some(key) = &id_key
             && let Some(earlier) = self.read(key)?
@@ -50,7 +51,7 @@ impl Draft<'_> {
         Ok(publication)
     }
 
-    /// Gives a message the next offset.
+    /// Stores a message at the partition's next offset, without checking the limits.
     pub(super) fn store(&mut self, message: Value) {
         let head = &mut self.head;
         head.bytes += message.as_bytes().len() as u64;
@@ -60,7 +61,8 @@ impl Draft<'_> {
         self.is_head_changed = true;
     }
 
-    /// Makes room for messages, or refuses them.
+    /// Ensures that new messages fit within the partition's limits, dropping old messages if allowed. Otherwise rejects
+    /// them.
     fn admit(&mut self, messages: &[Value]) -> PlanResult<()> {
         let bytes = messages.iter().map(|message| message.as_bytes().len() as u64).sum();
         let new = MessageTotals { count: messages.len() as u64, bytes };
@@ -68,7 +70,7 @@ impl Draft<'_> {
             return Err(Refusal::NeverFits);
         }
 
-        // The oldest message may be one that level 4 has parked.
+        // The oldest message may be one that was parked at level 4.
         if self.head.limits.drops_oldest
             && self.needs_search(0)
             && !self.has_capacity_for(new.plus(self.extra.outside_head()))
@@ -79,7 +81,8 @@ impl Draft<'_> {
             }
         }
 
-        // Delayed and parked messages are never dropped. If they alone are in the way, no other may go in vain.
+        // Delayed and parked messages are never dropped. If they alone leave too little space, fail now rather than
+        // drop other messages for nothing.
         let kept = new.plus(self.extra.outside_head());
         if !self.head.limits.allow(kept.count, kept.bytes) {
             return Err(Refusal::Full);
@@ -87,7 +90,7 @@ impl Draft<'_> {
         self.drop_oldest_to_fit(kept)
     }
 
-    /// Drops the oldest messages until these fit beside the listed ones.
+    /// Drops the oldest messages until the listed messages plus `others` fit within the partition's limits.
     pub(super) fn drop_oldest_to_fit(&mut self, others: MessageTotals) -> PlanResult<()> {
         while !self.has_capacity_for(others) {
             if self.deletions_left == 0 {
@@ -105,7 +108,8 @@ impl Draft<'_> {
         self.head.limits.allow(all.count, all.bytes)
     }
 
-    /// Drops the oldest message, and returns whether it did. Without `may_delete` only if its key is gone already.
+    /// Drops the oldest message, and returns whether it did. If `may_delete` is false, the message is only dropped if
+    /// its key no longer exists.
     pub(super) fn drop_oldest(&mut self, may_delete: bool) -> bool {
         let Some(oldest) = self.next_listed(0) else { return false };
         if !may_delete && (self.lookup)(&self.partition.message(oldest)).is_some() {

@@ -1,14 +1,16 @@
-//! Retries that wait outside their group's record, so that any number of them can wait without holding up a message.
+//! Retries that wait outside their consumer group's record, so that any number of them can wait without blocking other
+//! messages.
 //!
 //! ```text
 //! pending ── fails ──► timer ── fires ──► return queue ── a place is free ──► pending
 //! ```
 //!
-//! While a retry is away, its group counts the offset as settled, and a [`Pin`] keeps the message. From level 5 on
-//! the message stays listed meanwhile, for all other groups and readers.
+//! While a retry is outside the record, its group treats the offset as settled, and a [`Pin`] keeps the message from
+//! being deleted. From level 5 on, the message stays listed during that time, and so remains visible to all other
+//! groups and readers.
 //!
-//! Invariant: the retries of a pin, of a group and of the partition are those that have a timer or an entry in a
-//! return queue.
+//! Invariant: the retry counts of a pin, a group and the partition cover exactly the retries that have a timer or an
+//! entry in a return queue.
 
 use super::draft::{Draft, PlanResult, PlannedWrite};
 use crate::model::{
@@ -16,26 +18,28 @@ use crate::model::{
     types::LogTime,
 };
 
-/// Most retries that wait in a group's record. Further ones wait in timers, or in its return queue once they are due.
+/// Maximum number of retries that wait in a consumer group's record. Additional retries wait in timers or, once they
+/// are due, in the group's return queue.
 pub const RETRIES_PENDING_MAX: usize = 128;
 
-/// The number of return entries that a command looks at, if it has named so many messages or asked for them.
+/// Returns how many return queue entries a command processes, given the number of messages that it names or requests.
 ///
-/// That keeps pace with claims, and it bounds the keys that a replica must read before it applies the command.
+/// This is enough to keep pace with claims, and it bounds the number of keys that a replica must read before applying
+/// the command.
 pub(super) fn returns_per_command(count: usize) -> usize {
     (count + 4).min(OFFSETS_MAX)
 }
 
-/// The number of retries that can come back into a group's record now.
+/// Returns the number of due retries that can be moved back into a consumer group's record now.
 pub(super) fn return_capacity(group: &Group, now: LogTime) -> usize {
     RETRIES_PENDING_MAX.saturating_sub(group.count_due(now)).min(PENDING_MAX - group.pending.len())
 }
 
 impl Draft<'_> {
-    /// Starts the timer of a delivery that leaves its group's record.
+    /// Creates the retry timer for a delivery that is being removed from its group's record, and pins its message.
     pub(super) fn start_retry_timer(&mut self, name: &Name, pending: &PendingDelivery) -> PlanResult<()> {
         let PendingDelivery { offset, due, attempts, .. } = *pending;
-        // The message was dropped while it was delivered, so there is nothing to retry.
+        // The message was dropped while it was being delivered, so there is nothing to retry.
         if !self.head.stored.contains(offset) {
             return Ok(());
         }
@@ -52,15 +56,16 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Takes a retry whose timer has fired. If its pin or its group is damaged, this fails before it changes anything.
+    /// Handles a retry whose timer fired, by moving it into its group's record or return queue. If its pin or group is
+    /// corrupt, this fails without changing anything.
     pub(super) fn retry_is_due(&mut self, retry: Retry) -> PlanResult<()> {
-        // This lookup only shows a damaged pin before anything has changed.
+        // This lookup only serves to detect a corrupt pin before anything is changed.
         self.pin(retry.offset)?;
         let Some(extra) = self.extra.group_with_id(retry.group_id) else { return self.drop_retry(retry).map(drop) };
         let name = extra.name.clone();
 
-        // The retry goes straight into the group's record only if the return queue is empty, because the entries there
-        // have waited longer.
+        // The retry can only go straight into the group's record if the return queue is empty, because the queued
+        // retries have waited longer.
         if extra.returns.count() == 0 {
             let mut group = self.group(&name)?;
             let has_place = return_capacity(&group, self.context.time) > 0;
@@ -78,10 +83,11 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Moves retries from a group's return queue into its record, after a command of this count.
+    /// Moves due retries from a group's return queue into its record, after a command that named or requested `count`
+    /// messages.
     ///
-    /// Claims could take them from the queue directly. But a client of level 3 sees only the record, and would take
-    /// the group for idle.
+    /// Claims could take them directly from the queue, but a level 3 client only reads the record, and would conclude
+    /// that the group is idle.
     pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> PlanResult<()> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
@@ -95,7 +101,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Drops the return entries of removed groups, as far as the command may still delete.
+    /// Deletes entries from the return queues of removed groups, up to the command's remaining deletion budget.
     pub(super) fn drain_retired(&mut self) -> PlanResult<()> {
         while self.deletions_left > 0
             && let Some(returns) = self.extra.retired.last_mut()
@@ -110,7 +116,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Deletes an entry of a return queue. A purge may have done that already.
+    /// Deletes a return queue entry and returns its retry, or `None` if a purge already deleted the entry.
     fn take_entry(&mut self, slot: Slot) -> PlanResult<Option<Retry>> {
         let key = self.partition.slot(slot);
         let Some(Timer::Retry(retry)) = self.read(&key)? else { return Ok(None) };
@@ -118,10 +124,10 @@ impl Draft<'_> {
         Ok(Some(retry))
     }
 
-    /// Deletes what waits in these slots, but no retry of an offset from `end` on. Returns the number of messages that
-    /// are gone with that.
+    /// Cancels the delayed messages and retries stored in `slots`, except for retries of offsets at or above `end`.
+    /// Returns the number of messages deleted as a result.
     pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> PlanResult<usize> {
-        // Lookups don't see the draft's own deletes, so a slot that is named twice would be counted twice.
+        // Lookups don't see the draft's own deletes, so a duplicate slot would be counted twice.
         let mut slots = slots.to_vec();
         slots.sort_unstable();
         slots.dedup();
@@ -130,7 +136,7 @@ impl Draft<'_> {
         for slot in slots {
             let key = self.partition.slot(slot);
             let delete = PlannedWrite::Delete(key.clone());
-            // The sweep of this command may have taken the entry.
+            // This command's sweep may already have deleted the entry.
             if self.writes.contains(&delete) {
                 continue;
             }
@@ -144,7 +150,7 @@ impl Draft<'_> {
             }
             self.writes.push(delete);
 
-            // Otherwise claims would have to step over the gap.
+            // Advance the start of the return queue, so that claims don't have to skip the gap.
             if let Slot::Return { group_id, position } = slot
                 && let Some(extra) = self.extra.group_with_id(group_id)
                 && extra.returns.positions.start == position
@@ -155,20 +161,21 @@ impl Draft<'_> {
         Ok(gone + self.free_unpinned()?)
     }
 
-    /// Ends a retry by giving its message back to the group.
+    /// Finishes a retry's wait by putting its message back among the group's pending deliveries.
     fn requeue(&mut self, group: &mut Group, retry: Retry) -> PlanResult<()> {
         let Retry { offset, attempts, .. } = retry;
         self.unpark(offset)?;
         self.unpin(retry)?;
 
-        // After a rewind the group may have the offset again, or have it yet to come.
+        // After a rewind, the offset may already be pending again, or the group may not have reached it yet.
         if group.has_settled(offset) && self.move_into_head(offset) {
             group.set(PendingDelivery { offset, token: 0, due: self.context.time, attempts });
         }
         Ok(())
     }
 
-    /// Ends a retry that nobody wants. Returns whether it has deleted a parked message, as only level 4 does.
+    /// Discards a retry that is no longer needed. Returns whether this deleted a parked message, which only happens at
+    /// level 4.
     fn drop_retry(&mut self, retry: Retry) -> PlanResult<bool> {
         if self.context.lists_retries() {
             self.unpark(retry.offset)?;
@@ -182,7 +189,8 @@ impl Draft<'_> {
         Ok(was_last)
     }
 
-    /// Takes a retry out of the counts. Returns the number of retries that its message has left.
+    /// Decrements the retry counts of the partition, the group and the message's pin. Returns the number of retries
+    /// that still pin the message.
     fn unpin(&mut self, retry: Retry) -> PlanResult<u64> {
         self.extra.retries = self.extra.retries.saturating_sub(1);
         if let Some(extra) = self.extra.group_with_id(retry.group_id) {

@@ -1,12 +1,14 @@
-//! Caches the records that gets read often. A hit neither reads, checks nor searches a section.
+//! A cache of the records that clients read most often. A cache hit avoids reading, verifying and searching a file
+//! section.
 //!
-//! A *row* is what one file has for one key. Files never change, so no write, merge, split or restore makes a row
-//! stale: a lookup just stops asking its file.
+//! A *row* is what one file stores for one key. Files are immutable, so writes, compactions, splits and restores never
+//! make a row stale: lookups simply stop consulting its file.
 //!
-//! A row is admitted at its second read, so one pass over the data displaces nothing. Eviction is by CLOCK. Each file
-//! has several hash tables, because one table of millions would hold up a turn whenever it grows.
+//! A row is only admitted on its second read, so a single pass over the data evicts nothing. Eviction uses the CLOCK
+//! algorithm. Each file's rows are spread over several hash tables, because resizing one table with millions of rows
+//! would stall the event loop.
 //!
-//! Invariant: each row has its own checksum, and its own buffer, which keeps no section in memory.
+//! Invariant: each row has its own checksum and its own buffer, so it never keeps a whole section in memory.
 
 use std::{
     collections::BTreeMap,
@@ -19,34 +21,38 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::storage::span::StoreError;
 
-/// Most bytes of the key and value of a cached row.
+/// Maximum combined size of a cached row's key and value, in bytes.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The memory of a row beside its buffer, in a table that is half full.
+/// Memory overhead of a cached row in addition to its buffer, in bytes, assuming that its hash table is half full.
 const ENTRY_BYTES: usize = 160;
-/// The rows of a file are spread over so many tables.
+/// Number of hash tables over which each file's cached rows are spread.
 const TABLES_PER_FILE: u64 = 16;
-/// One first read is remembered for so many bytes of the cache's largest bound.
+/// Sizes the admission filter: it tracks one recently read row per this many bytes of maximum cache capacity.
 const BYTES_PER_FIRST_READ: usize = 512;
-/// Most first reads that are remembered. Each takes two bytes.
+/// Maximum number of recently read rows that the admission filter tracks. Each takes two bytes.
 const FIRST_READS_MAX: usize = 1 << 20;
-/// A full cache admits one of so many rows. Hot keys soon get in, and uniform reads pay for few copies.
+/// A full cache admits only one in this many eligible rows. Hot keys still get in quickly, while uniformly distributed
+/// reads cause few copies.
 const FULL_ADMISSION_PERIOD: u64 = 8;
-/// An admission gives up after it has passed so many rows that are in use.
+/// Maximum number of recently used rows that the CLOCK hand skips during one admission before the admission is
+/// abandoned.
 const SPARED_ROWS_MAX: usize = 16;
-/// Most rows that one call of [`RowCache::shrink`] evicts.
+/// Maximum number of rows that one call to [`RowCache::shrink`] evicts.
 const SHRINK_ROWS_MAX: usize = 512;
 
-/// The record of a key in one file: nothing, a tombstone (`Some(None)`), or a value.
+/// What one file stores for a key: nothing (`None`), a tombstone (`Some(None)`), or a value.
 pub type Row = Option<Option<Bytes>>;
 
-/// The cached rows of a node. The caller gives each opened file a number, which it must never use again.
+/// A node's cache of frequently read rows. The caller identifies each opened file by a number, which must never be
+/// reused.
 #[derive(Debug)]
 pub struct RowCache {
-    /// By [`table_number`]. No table here is without rows.
+    /// The hash tables of cached rows, keyed by [`table_number`]. Empty tables are removed.
     tables: BTreeMap<u64, Table>,
-    /// Fingerprints of rows that were read lately. A later one takes the slot of an earlier one.
+    /// The admission filter: fingerprints of recently read rows. On a collision, the newer fingerprint overwrites the
+    /// older one.
     first_reads: Vec<u16>,
-    /// The table and position at which eviction goes on.
+    /// The CLOCK hand: the table number and position at which eviction resumes.
     hand: (u64, usize),
     offers_while_full: u64,
     bytes: usize,
@@ -60,7 +66,7 @@ struct Table {
     bytes: usize,
 }
 
-/// For keys that are hashes already.
+/// A pass-through hasher for keys that are already hashes.
 #[derive(Default)]
 struct IdentityHasher(u64);
 
@@ -80,12 +86,12 @@ impl Hasher for IdentityHasher {
 
 #[derive(Debug)]
 struct CachedRow {
-    /// The key, and then the value.
+    /// The row's key, followed by its value.
     buffer: Bytes,
     key_bytes: u16,
     kind: RowKind,
     crc: u32,
-    /// Whether it was read since the hand passed it.
+    /// The CLOCK reference bit: whether the row was read since the hand last passed it.
     is_used: bool,
 }
 
@@ -97,7 +103,8 @@ enum RowKind {
 }
 
 impl RowCache {
-    /// An empty cache with the largest bound that it will have.
+    /// Creates an empty cache. `bytes_max` should be the largest capacity that the cache will ever have, because it
+    /// also sizes the admission filter.
     #[must_use]
     pub fn new(bytes_max: usize, seed: u64) -> Self {
         Self {
@@ -111,16 +118,16 @@ impl RowCache {
         }
     }
 
-    /// The memory that the rows take.
+    /// Returns the estimated memory used by the cached rows, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The row of a key in a file, if it is cached.
+    /// Looks up the row that `file` stores for `key`. Returns `None` on a cache miss.
     ///
     /// # Errors
-    /// If it has changed in memory. It is dropped then.
+    /// Fails if the cached row was corrupted in memory. The row is then evicted.
     pub fn get(&mut self, file: u64, key: &[u8]) -> Result<Option<Row>, StoreError> {
         let hash = row_hash(self.seed, file, key);
         let table = table_number(file, hash);
@@ -139,7 +146,8 @@ impl RowCache {
         }))
     }
 
-    /// Notes that a get has read this row from a checked section, and may keep a copy.
+    /// Offers the cache a row that a get has read from a verified file section. The cache stores a copy if its
+    /// admission policy accepts the row.
     pub fn offer(&mut self, file: u64, key: &[u8], row: &Row) {
         let (kind, value) = match row {
             None => (RowKind::Absent, &[][..]),
@@ -157,7 +165,7 @@ impl RowCache {
         let mut cached = CachedRow { buffer: [key, value].concat().into(), key_bytes, kind, crc: 0, is_used: false };
         cached.crc = cached.checksum(hash);
 
-        // Another key may have the same hash.
+        // Evict any row of a different key that has the same hash.
         let table = table_number(file, hash);
         self.remove(table, hash);
         let rows = self.tables.entry(table).or_default();
@@ -166,7 +174,8 @@ impl RowCache {
         self.bytes += bytes;
     }
 
-    /// Takes out the rows of a file. They may be millions, so the caller drops them without holding a lock.
+    /// Removes all cached rows of a file and returns them. There may be millions, so the caller should drop the result
+    /// without holding a lock.
     pub fn remove_file(&mut self, file: u64) -> impl Sized + use<> {
         let numbers = table_number(file, 0)..=table_number(file, u64::MAX);
         let tables: Vec<_> = numbers.filter_map(|table| self.tables.remove(&table)).collect();
@@ -174,7 +183,8 @@ impl RowCache {
         tables
     }
 
-    /// Sets the bound, and takes out some of the rows beyond it. The caller repeats this until it returns none.
+    /// Sets the cache's capacity, and evicts a batch of rows if the cache exceeds it. Returns the evicted buffers. Call
+    /// this repeatedly until the result is empty.
     pub fn shrink(&mut self, bytes_max: usize) -> Vec<Bytes> {
         self.bytes_max = bytes_max;
         let mut evicted = Vec::new();
@@ -187,14 +197,15 @@ impl RowCache {
         evicted
     }
 
-    /// Remembers a read of a row. Returns whether an earlier one was remembered.
+    /// Records a read in the admission filter, and returns whether the row was also read recently.
     fn record_read(&mut self, hash: u64) -> bool {
         let slot = hash as u32 as usize % self.first_reads.len();
         let fingerprint = (hash >> 48) as u16 | 1;
         std::mem::replace(&mut self.first_reads[slot], fingerprint) == fingerprint
     }
 
-    /// Returns whether so many more bytes fit, perhaps after evictions. It passes few rows, since a turn waits.
+    /// Tries to free space for `bytes` more bytes by evicting rows, and returns whether they now fit. This examines
+    /// only a few rows, because it blocks the event loop.
     fn evict_to_fit(&mut self, bytes: usize) -> bool {
         if self.bytes + bytes <= self.bytes_max {
             return true;
@@ -217,7 +228,8 @@ impl RowCache {
         true
     }
 
-    /// Moves the hand past the next row. Returns its table and hash, and whether it was used since the last round.
+    /// Advances the CLOCK hand past the next row and clears its reference bit. Returns the row's table number and hash,
+    /// and whether the bit was set.
     fn advance_hand(&mut self) -> Option<(u64, u64, bool)> {
         for (first_table, first_position) in [self.hand, (0, 0)] {
             for (&table, rows) in self.tables.range_mut(first_table..) {
@@ -233,7 +245,7 @@ impl RowCache {
 
     fn remove(&mut self, table: u64, hash: u64) -> Option<Bytes> {
         let rows = self.tables.get_mut(&table)?;
-        // The newest row takes its position, which is behind the hand, and so stays for a whole round.
+        // The newest row is swapped into this position. That is behind the hand, so it survives a full rotation.
         let buffer = rows.by_hash.swap_remove(&hash)?.buffer;
         rows.bytes -= memory_bytes(buffer.len());
         self.bytes -= memory_bytes(buffer.len());
@@ -248,7 +260,7 @@ impl RowCache {
 }
 
 impl Default for RowCache {
-    /// A cache without room.
+    /// Creates a cache with zero capacity, which admits no rows.
     fn default() -> Self {
         Self::new(0, 0)
     }
@@ -259,7 +271,7 @@ impl CachedRow {
         self.buffer.get(..self.key_bytes.into()) == Some(key)
     }
 
-    /// Through the hash, it also covers the number of the file.
+    /// Computes the row's CRC. It is seeded with the row's hash, so it also covers the file number.
     fn checksum(&self, hash: u64) -> u32 {
         let mut hasher = crc32fast::Hasher::new_with_initial(hash as u32 ^ self.kind as u32);
         hasher.update(&self.buffer);
@@ -271,12 +283,14 @@ fn row_hash(seed: u64, file: u64, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, seed.wrapping_add(file))
 }
 
-/// The table of a row. It goes by the middle of the hash, since a table uses the lowest and the highest bits.
+/// Returns the number of the hash table that holds a row. It uses the middle bits of the hash, because the table itself
+/// uses the lowest and highest bits.
 fn table_number(file: u64, hash: u64) -> u64 {
     file * TABLES_PER_FILE + (hash >> 32) % TABLES_PER_FILE
 }
 
-/// The memory of a row. The allocator rounds its buffer up by as much as a quarter.
+/// Estimates the memory used by a cached row of the given size, allowing for the allocator rounding its buffer up by as
+/// much as 25%.
 fn memory_bytes(row_bytes: usize) -> usize {
     ENTRY_BYTES + row_bytes + row_bytes / 4
 }
@@ -289,7 +303,7 @@ mod tests {
         Some(Some(vec![7; bytes].into()))
     }
 
-    /// Reads a row of 100 bytes as a get does. Returns whether it was cached.
+    /// Simulates a get of a 100-byte row, and returns whether it was a cache hit.
     fn read(cache: &mut RowCache, number: u32) -> bool {
         let file = u64::from(number % 3);
         let key = number.to_be_bytes();

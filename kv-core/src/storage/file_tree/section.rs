@@ -1,4 +1,5 @@
-//! Consecutive records of a checkpoint file, decompressed, in the format of `checkpoint/format/mod.rs`.
+//! A section: a run of consecutive, decompressed records from a checkpoint file. See `checkpoint/format/mod.rs` for the
+//! record format.
 
 use std::{cmp::Ordering, ops::Range};
 
@@ -9,17 +10,17 @@ use crate::{
     storage::span::StoreError,
 };
 
-/// The bytes of whole records, ascending by key. Clones share them.
+/// A buffer of complete encoded records, sorted by key. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Section(Bytes);
 
-/// The position of a record in its section.
+/// The byte ranges that a record and its parts occupy within a `Section`.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     key: Range<usize>,
-    /// `None` for a tombstone.
+    /// The byte range of the record's value, or `None` for a tombstone.
     value: Option<Range<usize>>,
-    /// All its bytes.
+    /// The byte range of the entire encoded record.
     pub(super) whole: Range<usize>,
 }
 
@@ -28,7 +29,7 @@ impl Section {
         Self(bytes)
     }
 
-    /// Its records. The caller stops at the first error.
+    /// Iterates over the section's records. The caller must stop at the first error.
     pub(super) fn records(&self) -> impl Iterator<Item = Result<Record, CodecError>> {
         let mut reader = Reader::new(self.0.clone());
         std::iter::from_fn(move || (reader.remaining() > 0).then(|| self.next_record(&mut reader)))
@@ -45,24 +46,26 @@ impl Section {
         &self.0[record.key.clone()]
     }
 
-    /// The value of a record. It is a copy unless the record is alone, so that it keeps no other records in memory.
+    /// Returns a record's value, or `None` for a tombstone. The value is copied unless this is the section's only
+    /// record, so that it does not keep other records in memory.
     pub(super) fn value(&self, record: &Record) -> Option<Bytes> {
         let value = record.value.clone()?;
         let is_alone = record.whole.len() == self.0.len();
         Some(if is_alone { self.0.slice(value) } else { Bytes::copy_from_slice(&self.0[value]) })
     }
 
-    /// The key and value of a record, as slices of the section.
+    /// Returns a record's key and value without copying, as slices of the section's buffer.
     pub(super) fn share(&self, record: &Record) -> (Bytes, Option<Bytes>) {
         (self.0.slice(record.key.clone()), record.value.clone().map(|value| self.0.slice(value)))
     }
 
-    /// The value or tombstone of a key, if the section has the key.
+    /// Searches the section for a key. Returns `None` if the key is not there, or `Some(None)` if it has a tombstone.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, StoreError> {
         self.find_from(&mut 0, key)
     }
 
-    /// The same from the record at `position` on. Leaves `position` where the search for a higher key may begin.
+    /// Searches for a key like `find`, starting at the record at byte offset `position`. Updates `position` to where
+    /// the search for a greater key can start.
     pub(super) fn find_from(&self, position: &mut usize, key: &[u8]) -> Result<Option<Option<Bytes>>, StoreError> {
         let mut reader = Reader::at(self.0.clone(), *position);
         while reader.remaining() > 0 {

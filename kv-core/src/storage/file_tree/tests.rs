@@ -16,7 +16,7 @@ type Changes = BTreeMap<Bytes, Option<Bytes>>;
 
 const AMPLE: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 7 };
 
-/// A file in memory that counts its reads. Clones share it.
+/// An in-memory file that counts its reads. Clones share the contents and the counter.
 #[derive(Clone, Debug, Default)]
 struct MemoryFile {
     bytes: Rc<RefCell<Vec<u8>>>,
@@ -34,7 +34,8 @@ impl OpenFile for MemoryFile {
     }
 }
 
-/// A file with blocks of so many records, which leads from one state to another. State 0 is none.
+/// Builds a file and its index, with `block_records` records per block. The file leads from the state at log index
+/// `from` to the state at `to`. It is a base file if `from` is 0.
 fn file(changes: &Changes, from: u64, to: u64, block_records: usize, plan: IndexPlan) -> (MemoryFile, FileIndex) {
     let mut bytes = Vec::new();
     let mut blocks = Vec::new();
@@ -110,7 +111,7 @@ proptest! {
 
         let span = Span { from: keys[0], to: keys[1], reverse, count_max, bytes_max, shares_buffers: count_max % 2 == 0 };
         prop_assert_eq!(tree.scan(&span).unwrap(), span.read(&live));
-        // A tombstone counts as an empty value does.
+        // A tombstone counts towards the limits like an empty value.
         let all = newest.iter().map(|(key, value)| (key.clone(), value.clone().unwrap_or_default())).collect();
         let expected: Vec<_> = span.read(&all).into_iter().map(|(key, _)| (key.clone(), newest[&key].clone())).collect();
         prop_assert_eq!(tree.scan_in_turn(&span).unwrap().records, expected);

@@ -1,8 +1,8 @@
-//! A block of the log on disk: sectors with stamps, a header, and CRCs that are valid at one position of one segment
-//! only.
+//! The on-disk format of a WAL block: stamped sectors, a header, and CRCs that are only valid at one position in one
+//! segment.
 //!
-//! A block is a run of 512-byte sectors that are written and synced together. A disk writes a sector either completely
-//! or not at all. So each sector begins with a stamp that says to which block of which segment it belongs:
+//! A block is a run of 512-byte sectors that are written and synced together. A disk writes each sector atomically, but
+//! not the whole block, so every sector starts with a stamp that identifies its segment and block:
 //!
 //! ```text
 //! sector 0:  stamp 16 | header 32 | payload 464
@@ -13,35 +13,35 @@
 //!         CRC of the payload u32 | CRC of the header u32
 //! ```
 //!
-//! The epoch is the number of the segment, which is never used twice. The block number counts from 1 in each segment.
-//! Both CRCs are seeded with the stamp, so that old content of a recycled segment is never mistaken for new. The
-//! header's CRC covers the payload's CRC, and therefore the whole block. The next block's header repeats it. The CRCs
-//! do not cover the stamps, so that a damaged stamp on an intact block can be distinguished from a torn block. A stamp
-//! has a check of its own, so that a single flipped bit in free space does not look like a stamp.
+//! The epoch is the segment number, which is never reused. Block numbers start at 1 in each segment. Both CRCs are
+//! seeded with the stamp, so that stale data in a recycled segment is never mistaken for new data. The header CRC
+//! covers the payload CRC, and therefore the whole block, and is repeated in the next block's header. The CRCs do not
+//! cover the stored stamps, so that an intact block with a corrupt stamp can be distinguished from a torn block. Each
+//! stamp has its own checksum, so that a single flipped bit in free space does not look like a stamp.
 //!
-//! Later versions must keep the positions of magic, version and header CRC, so that an unknown version can be
-//! distinguished from damage.
+//! Future versions must keep the magic, the version and the header CRC at the same positions, so that an unknown
+//! version can be distinguished from corruption.
 
 use bytes::Bytes;
 
 use crate::{model::level::Level, storage::disk::SegmentNumber};
 
-/// The unit that a disk writes completely or not at all, in bytes.
+/// Size of a disk sector in bytes. A disk writes each sector either completely or not at all.
 pub(crate) const SECTOR_BYTES: usize = 512;
 const STAMP_BYTES: usize = 16;
 const HEADER_BYTES: usize = 32;
 const PAYLOAD_START: usize = STAMP_BYTES + HEADER_BYTES;
 const MAGIC: [u8; 4] = *b"kvlg";
-/// The version of the format that an empty log begins with. The version of a block is the level that a build needs to
-/// read the log up to there, so that it never falls.
+/// The format version with which an empty WAL starts. A block's version is the feature level that a build needs in
+/// order to read the WAL up to and including that block, so versions never decrease.
 const FORMAT_VERSION_FIRST: u16 = 1;
 
-/// The block and segment that a sector belongs to.
+/// The label at the start of every WAL sector, which identifies the segment and block that the sector belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SectorStamp {
-    /// The segment's number, which is its epoch.
+    /// The number of the sector's segment, also called its epoch.
     pub(crate) epoch: SegmentNumber,
-    /// The block's number in the segment, from 1.
+    /// The number of the sector's block within its segment, starting at 1.
     pub(crate) number: u32,
 }
 
@@ -55,53 +55,55 @@ impl SectorStamp {
         out
     }
 
-    /// The stamp of a sector; `None` if it has none, because it was never written or is damaged.
+    /// Parses the stamp at the start of a sector. Returns `None` if there is no valid stamp, because the sector was
+    /// never written or is corrupt.
     pub(crate) fn read(sector: &[u8]) -> Option<Self> {
         let stamp = Self { epoch: SegmentNumber(u64_at(sector, 0)), number: u32_at(sector, 8) };
         (sector[..STAMP_BYTES] == stamp.encode()).then_some(stamp)
     }
 
-    /// A CRC that is seeded with this position.
+    /// Returns a CRC hasher seeded with this stamp's segment and block number.
     fn seed(self) -> crc32fast::Hasher {
         let mut hasher = crc32fast::Hasher::new();
-        // The stamp's own check is left out, because the CRC of any bytes followed by their CRC is a constant.
+        // Exclude the stamp's own checksum, because the CRC of any bytes followed by their CRC is a constant.
         hasher.update(&self.encode()[..12]);
         hasher
     }
 }
 
-/// The kind of a block.
+/// The type of a WAL block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockKind {
-    /// The state of the log for all shards at this point. It is the first block of every segment, and only the first.
+    /// A snapshot of the WAL's per-shard state (`ShardTable`). Every segment has exactly one, as its first block.
     Table,
-    /// The records of one batch.
+    /// The records of one write batch.
     Batch,
-    /// The end of the segment. The payload names the next one.
+    /// The last block of a segment. Its payload is the number of the next segment.
     Close,
 }
 
-/// The header of a block, in its first sector.
+/// The header of a WAL block, stored in the block's first sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// The kind of the block.
+    /// The type of the block, which determines what its payload contains.
     pub(crate) kind: BlockKind,
-    /// The level that a build needs to read this block and those before it.
+    /// The feature level that a build needs in order to read this block and all earlier ones.
     pub(crate) level: Level,
-    /// Length of the payload.
+    /// The length of the block's payload, in bytes.
     pub(crate) payload_bytes: usize,
-    /// The oldest segment of the log. This one and all later ones must exist.
+    /// The oldest segment that was part of the WAL when the block was written. That segment and all later ones must
+    /// exist.
     pub(crate) oldest: SegmentNumber,
-    /// The CRC of the block before; 0 for the first block of a log.
+    /// The header CRC of the previous block, or 0 for the first block of a WAL.
     pub(crate) previous: u32,
-    /// The CRC of the payload.
+    /// The CRC32 of the block's payload.
     payload_crc: u32,
-    /// The CRC of the header, which covers the whole block.
+    /// The CRC32 of the header. It includes the payload CRC, so it covers the whole block.
     pub(crate) crc: u32,
 }
 
-/// A buffer in which blocks are built one after another. Payload is added first, then the block is completed for its
-/// position.
+/// A reusable buffer for building WAL blocks. The payload is appended first, and then `finish` fills in the header and
+/// stamps for the block's position.
 #[derive(Debug, Default)]
 pub(crate) struct BlockBuffer {
     bytes: Vec<u8>,
@@ -109,14 +111,14 @@ pub(crate) struct BlockBuffer {
 }
 
 impl BlockBuffer {
-    /// Starts a new block.
+    /// Resets the buffer to start a new block.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.resize(PAYLOAD_START, 0);
         self.payload_bytes = 0;
     }
 
-    /// Appends to the payload, leaving room for the stamps.
+    /// Appends bytes to the payload, leaving space for a stamp at the start of each sector.
     pub(crate) fn put(&mut self, mut bytes: &[u8]) {
         self.payload_bytes += bytes.len();
         while !bytes.is_empty() {
@@ -131,17 +133,18 @@ impl BlockBuffer {
         }
     }
 
-    /// Number of payload bytes so far.
+    /// Returns the number of payload bytes appended so far.
     pub(crate) fn payload_bytes(&self) -> usize {
         self.payload_bytes
     }
 
-    /// Bytes that the block takes on disk.
+    /// Returns the block's size on disk in bytes, rounded up to whole sectors.
     pub(crate) fn block_bytes(&self) -> usize {
         block_bytes(self.payload_bytes)
     }
 
-    /// Stamps the sectors and fills in the header. Returns the bytes to write, and the block's CRC.
+    /// Completes the block by stamping its sectors and filling in its header. Returns the bytes to write and the
+    /// block's CRC.
     pub(crate) fn finish(
         &mut self,
         stamp: SectorStamp,
@@ -175,33 +178,35 @@ impl BlockBuffer {
     }
 }
 
-/// The result of reading a block.
+/// The result of reading a WAL block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockRead {
-    /// A block with correct CRCs. Its stamps may be damaged.
+    /// The block's CRCs are valid. Its sector stamps may still be corrupt.
     Good {
-        /// Its header.
+        /// The block's decoded header.
         header: Header,
-        /// Bytes that it takes.
+        /// The block's size on disk, in bytes.
         bytes: usize,
     },
-    /// There is no valid block, and at least one sector does not have its stamp: the block was never written, or it is
-    /// torn.
+    /// There is no valid block here, and at least one sector doesn't have the expected stamp. The block was either
+    /// never written or only partially written.
     Torn,
-    /// All sectors have the block's stamp, but the content is damaged.
+    /// The block's contents are corrupt, even though all its sectors have the expected stamp. The string describes the
+    /// corruption.
     Corrupt(&'static str),
-    /// A block of an unknown version.
+    /// The block has a format version that this build does not support.
     UnknownVersion(u16),
 }
 
-/// Reads the block at `offset` of a segment, where a block with this stamp is expected. `level_max` is the newest level
-/// that is understood.
+/// Reads and verifies the block at `offset` in a WAL segment. `stamp` is the stamp that the block should have, and
+/// `level_max` is the highest feature level that this build supports.
 pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, level_max: Level) -> BlockRead {
     let Some(first) = segment.get(offset..offset + SECTOR_BYTES) else {
         return BlockRead::Corrupt("no room is left for the block that closes the segment");
     };
 
-    // A sector is written whole or not at all. So a bad header under the right stamp is damage, and no torn write.
+    // Sector writes are atomic, so a bad header in a correctly stamped sector means corruption rather than a torn
+    // write.
     let header = match read_header(first, stamp, level_max) {
         Ok(Some(header)) => header,
         Ok(None) if SectorStamp::read(first) == Some(stamp) => {
@@ -219,15 +224,15 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, leve
         return BlockRead::Good { header, bytes };
     }
 
-    // A disk writes each sector whole. If all sectors have the stamp, the block was complete and may have been
-    // acknowledged, so it must not be cut off as torn.
+    // Sector writes are atomic. If all sectors have the stamp, the block was written completely and may have been
+    // acknowledged, so it must not be discarded as torn.
     if block.chunks_exact(SECTOR_BYTES).any(|sector| SectorStamp::read(sector) != Some(stamp)) {
         return BlockRead::Torn;
     }
     BlockRead::Corrupt("the content of a block is damaged")
 }
 
-/// The payload of a good block, without the stamps.
+/// Extracts the payload of a valid WAL block, removing the header and the sector stamps.
 pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
     let mut out = Vec::with_capacity(block.len());
     for (position, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {
@@ -237,7 +242,7 @@ pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
     out.into()
 }
 
-/// Writes the stamp into every sector of a block.
+/// Writes `stamp` at the start of every sector of a WAL block.
 pub(crate) fn restamp(block: &mut [u8], stamp: SectorStamp) {
     let stamp = stamp.encode();
     for sector in block.chunks_exact_mut(SECTOR_BYTES) {
@@ -245,24 +250,25 @@ pub(crate) fn restamp(block: &mut [u8], stamp: SectorStamp) {
     }
 }
 
-/// Whether every sector of a block has this stamp.
+/// Returns whether every sector of a WAL block starts with `stamp`.
 pub(crate) fn is_stamped(block: &[u8], stamp: SectorStamp) -> bool {
     let stamp = stamp.encode();
     block.chunks_exact(SECTOR_BYTES).all(|sector| sector.starts_with(&stamp))
 }
 
-/// All stamps in the complete sectors of these bytes, with their offsets.
+/// Iterates over the valid stamps of all complete sectors in `bytes`, together with their byte offsets.
 pub(crate) fn stamps(bytes: &[u8]) -> impl Iterator<Item = (usize, SectorStamp)> {
     let sectors = bytes.chunks_exact(SECTOR_BYTES).enumerate();
     sectors.filter_map(|(position, sector)| Some((position * SECTOR_BYTES, SectorStamp::read(sector)?)))
 }
 
-/// Number of bytes on disk of a block with this much payload.
+/// Returns the on-disk size in bytes of a WAL block with a payload of `payload_bytes` bytes.
 pub(crate) fn block_bytes(payload_bytes: usize) -> usize {
     (HEADER_BYTES + payload_bytes).div_ceil(SECTOR_BYTES - STAMP_BYTES) * SECTOR_BYTES
 }
 
-/// Reads a header. `None` if the CRC or the magic is wrong; the version as an error if it is unknown.
+/// Parses the header in a block's first sector. Returns `Ok(None)` if its CRC, magic or block type is invalid, and
+/// `Err` with the version if that is unsupported.
 fn read_header(sector: &[u8], stamp: SectorStamp, level_max: Level) -> Result<Option<Header>, u16> {
     let header = &sector[STAMP_BYTES..PAYLOAD_START];
     let mut hasher = stamp.seed();

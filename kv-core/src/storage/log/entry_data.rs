@@ -1,40 +1,41 @@
-//! The memory for the data of a replica's entries: a few large chunks, which entries share.
+//! An arena for the data of a replica's Raft log entries, made of a few large chunks that entries share.
 //!
-//! Entries arrive one after another and are given up in the same order, ten thousands at once, when a checkpoint has
-//! replaced them. With an allocation for each, all of them had to be freed one by one, and the allocator merged them at
-//! the next allocation: turns took a tenth of a second. Here a whole chunk is freed at once, when its last entry has
-//! gone.
+//! Entries are appended one at a time and truncated in the same order, tens of thousands at once, after a checkpoint.
+//! With one allocation per entry, each would have to be freed individually, and the allocator would coalesce them all
+//! on its next allocation. That was measured to stall the event loop for a tenth of a second. With chunks, a whole
+//! chunk is freed at once when its last entry is dropped.
 //!
-//! A chunk has the entries of one replica only, so that a replica with few writes does not keep another's entries in
-//! memory.
+//! Each chunk holds the entries of only one replica, so that a replica with few writes does not keep another replica's
+//! entries in memory.
 
 use bytes::{Bytes, BytesMut};
 
-/// Size of a chunk if the replica has much data.
+/// Maximum size of an arena chunk in bytes, used when the replica holds a lot of entry data.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Size of a chunk if it has little data.
+/// Minimum size of an arena chunk in bytes, used when the replica holds little entry data.
 const CHUNK_BYTES_MIN: usize = 128;
-/// When a chunk is begun, its size is at most one part in this many of the replica's data. A new one is begun after
-/// entries were given up. This bounds the memory that a single remaining entry can hold.
+/// Divisor that gives a new chunk's size from the amount of entry data that the replica holds. A new chunk is also
+/// started after the log is truncated. Together, these limit how much memory a single remaining entry can keep alive.
 const CHUNK_SHARE: usize = 16;
-/// Longest data that is put into a chunk. Longer data has an allocation of its own.
+/// Maximum size in bytes of entry data that is copied into a chunk. Larger data gets its own allocation.
 const COPIED_BYTES_MAX: usize = CHUNK_BYTES / 8;
 
-/// The memory of a replica's entries, with the chunk that is being filled.
+/// The arena that allocates the data of one replica's Raft log entries. It holds the chunk that is currently being
+/// filled.
 #[derive(Default)]
 pub(crate) struct EntryData {
     chunk: BytesMut,
 }
 
 impl EntryData {
-    /// Copies the data into a chunk. `kept_bytes` is the amount of data that the replica has already. Long data is
-    /// returned as it is.
+    /// Copies small entry data into a shared chunk, and returns large data unchanged. `kept_bytes` is the amount of
+    /// entry data that the replica already holds, which determines the size of a new chunk.
     pub(crate) fn keep(&mut self, data: Bytes, kept_bytes: usize) -> Bytes {
         if data.len() > COPIED_BYTES_MAX { data } else { self.copy(&data, kept_bytes) }
     }
 
-    /// Copies the data into a chunk, or into an allocation of its own if it is long. `kept_bytes` is the amount of data
-    /// that the replica has already.
+    /// Copies entry data into a shared chunk, or into its own allocation if it is large. `kept_bytes` is the amount of
+    /// entry data that the replica already holds, which determines the size of a new chunk.
     pub(crate) fn copy(&mut self, data: &[u8], kept_bytes: usize) -> Bytes {
         if data.is_empty() || data.len() > COPIED_BYTES_MAX {
             return Bytes::copy_from_slice(data);
@@ -74,7 +75,7 @@ mod tests {
             assert_eq!(**entry, number.to_le_bytes().repeat(1 + number as usize % 100));
         }
 
-        // After the last entry of the last chunk is dropped, no other reference to the chunk is left.
+        // Once the arena and all other entries are dropped, the last entry holds the only reference to its chunk.
         drop(kept);
         let last = entries.pop().unwrap();
         assert!(!last.is_unique());

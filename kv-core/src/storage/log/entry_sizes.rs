@@ -1,28 +1,30 @@
-//! Estimates the memory that the live entries of a log will take, without holding them.
+//! Estimates how much memory the WAL's live entries will need, without loading them.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{record::Record, table::ShardTable};
 use crate::model::types::ShardId;
 
-/// Bytes that an entry takes beside its data while a node starts: once as it was read, and once in its replica.
+/// Memory overhead per Raft log entry during startup, in bytes, excluding its data. This covers two copies: the entry
+/// as read from the WAL, and the entry in its replica.
 const ENTRY_BYTES: usize = 160;
 
-/// The data lengths of each shard's last entries, as many as are live.
+/// Tracks the data sizes of each shard's live (not yet truncated) Raft log entries while the WAL is read.
 #[derive(Default)]
 pub(super) struct EntrySizes {
     shards: BTreeMap<ShardId, VecDeque<u32>>,
 }
 
 impl EntrySizes {
-    /// Counts a record that the table has accepted.
+    /// Updates the sizes for a WAL record that was already applied to `table`.
     pub(super) fn count_record(&mut self, record: &Record, table: &ShardTable) {
         let sizes = self.shards.entry(record.shard()).or_default();
         if let Record::Entry { entry, .. } = record {
             sizes.push_back(u32::try_from(entry.data.len()).unwrap_or(u32::MAX));
         }
 
-        // An overwritten entry counts in place of the oldest one, which is close enough.
+        // When an entry is overwritten, the oldest size is removed instead of that entry's, which is close enough for
+        // an estimate.
         let live = table.rows.get(&record.shard()).map_or(0, |row| row.last.0.saturating_sub(row.boundary.index.0));
         while sizes.len() as u64 > live {
             sizes.pop_front();

@@ -1,27 +1,27 @@
-//! The errors of the log, by what the caller must do.
+//! WAL errors, classified by how the caller must react.
 
 use crate::{
     model::level::Level,
     storage::disk::{DiskError, SegmentNumber},
 };
 
-/// A failed call to the log. After any error of [`append`](super::Log::append) the process must stop.
+/// An error returned by a WAL operation. After any error from [`append`](super::Log::append), the process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// The log is damaged. The node must not start, and nothing on the disk may be changed.
+    /// The WAL is corrupt. The node must not start, and nothing on disk may be modified.
     #[error("the log is damaged: segment {}, offset {offset}: {what}. Nothing was changed", .segment.0)]
     Corrupt {
-        /// The damaged segment.
+        /// The WAL segment that is corrupt.
         segment: SegmentNumber,
-        /// The offset of the damage, in bytes.
+        /// The byte offset of the corruption within the segment.
         offset: u64,
-        /// The kind of damage.
+        /// A description of the corruption.
         what: String,
     },
-    /// The disk failed. Its content is unknown until the log is opened again.
+    /// A disk operation failed. The WAL's contents are unknown until it is reopened.
     #[error("the log's disk failed: {0}")]
     Disk(DiskError),
-    /// The log was written by another version of this program, which must be used instead.
+    /// The WAL has an unsupported format version. It must be opened with the version of the binary that wrote it.
     #[error(
         "segment {} of the log has format version {version}; this program reads versions up to {}. Use the program \
          that wrote it",
@@ -29,21 +29,23 @@ pub enum LogError {
         Level::NEWEST
     )]
     Format {
-        /// The segment.
+        /// The segment that contains the unsupported block.
         segment: SegmentNumber,
-        /// The version in its header.
+        /// The format version in the block's header.
         version: u16,
     },
-    /// The live entries exceed [`entry_bytes_max`](super::LogSettings::entry_bytes_max). Nothing was changed.
+    /// Loading the WAL's live entries would need more memory than
+    /// [`entry_bytes_max`](super::LogSettings::entry_bytes_max) allows. Nothing was modified.
     #[error("the log's entries need {} MiB of memory", .bytes.div_ceil(1024 * 1024))]
     TooLarge {
-        /// The memory that they would take.
+        /// The estimated memory that the live entries would need, in bytes.
         bytes: usize,
     },
-    /// There is already a log. It must be opened instead.
+    /// A WAL cannot be created because one already exists. It must be opened instead.
     #[error("a log is there already")]
     Exists,
-    /// The batch contradicts the log or is too large, which is a bug of the caller. Nothing of it was written.
+    /// The WAL rejected a batch because it contradicts earlier records or is too large, which is a bug in the caller.
+    /// No part of the batch was written.
     #[error("the log rejected a batch, which is a bug in kv: {0}")]
     Refused(String),
 }

@@ -1,36 +1,37 @@
-//! The log of a node: one stream of blocks for all its shards, in segments of equal size that are recycled.
+//! A node's write-ahead log (WAL): a single stream of blocks shared by all of the node's shards, stored in fixed-size
+//! segments that are recycled.
 //!
 //! # Guarantees
-//! When [`Log::append`] has returned `Ok`, the whole batch is on the disk, and so is every earlier one. When
-//! [`Log::open`] has returned `Ok`, its result has all these batches. A batch whose append did not return `Ok` is
-//! either there completely or not at all. A damaged log is not opened, and nothing of it is changed.
+//! Once [`Log::append`] returns `Ok`, the whole batch and all earlier batches are durable. A successful [`Log::open`]
+//! recovers all such batches. A batch whose append did not return `Ok` is recovered either completely or not at all. A
+//! corrupt WAL fails to open, and is left unmodified.
 //!
 //! # Design
-//! - Each batch is one block ([`block`]): one write and one sync. The next block is written after the sync has
-//!   returned. So only the last block of a log can be torn, and [`recover`] can distinguish a torn end from damage.
-//! - A segment begins with a block that has the [`table`] of all shards, and ends with a block that names the next
-//!   segment. Segments are prepared before they are needed, by writing and syncing zeros, so that an append never grows
-//!   a file.
-//! - A segment's number is its epoch, and is never used twice. A recycled segment gets a new number, which makes its
-//!   old content invalid.
-//! - Only the oldest segment is recycled, once it has no live entry: each shard's last entry in it is at or below a
-//!   boundary that is stated in a later segment, at the latest in that segment's table. Every block names the oldest
-//!   segment that must exist. A segment is given up only after a synced block has named a later one, so a missing
-//!   segment is always noticed.
+//! - Each batch is one block ([`block`]), which takes one write and one fsync. The next block is only written after the
+//!   fsync returns. Only the last block of the WAL can therefore be torn, which lets [`recover`] distinguish a torn
+//!   tail from corruption.
+//! - A segment starts with a block that holds the [`table`] of all shards, and ends with a block that names the next
+//!   segment. Segments are preallocated by writing and syncing zeros, so that an append never extends a file.
+//! - A segment's number is its epoch, and is never reused. A recycled segment gets a new number, which invalidates its
+//!   old contents.
+//! - Only the oldest segment is recycled, once it has no live entries. That is the case when each shard's last entry in
+//!   it is at or below a truncation point (boundary) that is recorded in a later segment, at the latest in that
+//!   segment's table. Every block names the oldest segment that must exist. A segment is only recycled after a synced
+//!   block has named a later one, so a missing segment is always detected.
 //!
-//! The log's *level* is the level that a build needs to read it. A batch states the level of its records; from the
-//! first batch on that needs a level, all blocks have its version. An older build refuses such a log, and changes
-//! nothing.
+//! The WAL's *level* is the feature level that a build needs in order to read it. Each batch declares the level of its
+//! records. Starting with the first batch that needs a level, all blocks carry that level as their format version. An
+//! older build refuses to open such a WAL, and leaves it unmodified.
 //!
-//! After a failed call the log refuses all further ones, because the content of the disk is unknown. The process must
-//! stop, and open the log again.
+//! After a failed call, the WAL rejects all further calls, because the disk's contents are unknown. The process must
+//! exit and reopen the WAL.
 //!
 //! # Caveats
-//! The log does not enforce the bound on its size, because votes must be written even beyond it. The report after each
-//! batch has the size of the log, and the shards that keep it from shrinking. The caller has to write checkpoints, and
-//! to refuse new entries.
+//! The WAL does not enforce its size limit, because votes must be written even when it is exceeded. Instead, the report
+//! for each batch includes the WAL's size and the shards that prevent it from shrinking. The caller is responsible for
+//! writing checkpoints and rejecting new entries.
 //!
-//! If the log needs a new segment and the disk is full, the append fails, and the process must stop.
+//! If the WAL needs a new segment and the disk is full, the append fails and the process must exit.
 
 mod block;
 pub(crate) mod entry_data;
@@ -60,22 +61,26 @@ use self::{
 
 pub use self::error::LogError;
 
-/// The layout of a log. All starts of a node must use the same segment size.
+/// Configuration of a node's WAL. The segment size must stay the same across restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSettings {
-    /// Size of a segment in bytes, a multiple of 512. A batch and the table of all shards must fit into one.
+    /// Size of a WAL segment in bytes. It must be a multiple of 512, and large enough to hold one batch and the table
+    /// of all shards.
     pub segment_bytes: usize,
-    /// The size in bytes that all used segments together should not exceed. Past half of it, reports name the shards
-    /// that still need the oldest segment.
+    /// Soft limit on the total size of the WAL segments in use, in bytes. Above half of this limit, each `LogReport`
+    /// lists the shards that still need the oldest segment.
     pub log_bytes_max: u64,
-    /// Most segments that are kept for later use. A checkpoint frees many at a time, and a new segment costs as much as
-    /// writing it once more. Any further recycled segment is removed, to free its space.
+    /// Maximum number of spare WAL segments kept for reuse. Spares are useful because a checkpoint frees many segments
+    /// at a time, and creating a segment costs as much as an extra write of its full size. Additional freed segments
+    /// are deleted to release their space.
     pub spares_max: usize,
-    /// The newest level whose blocks are read. Only simulations of older builds set another than the default.
+    /// The highest feature level whose WAL blocks can be read. Only simulations of older builds change the default.
     pub level_max: Level,
-    /// A log whose segments have more bytes is read twice, so that only its live entries take memory.
+    /// Maximum WAL size in bytes that is recovered in a single pass. A larger WAL is read twice, so that only its live
+    /// entries are loaded into memory.
     pub single_pass_bytes_max: u64,
-    /// A log that is read twice is refused if its live entries would take more memory.
+    /// Maximum memory in bytes for the live entries of a WAL that is recovered in two passes. If they would need more,
+    /// opening the WAL fails.
     pub entry_bytes_max: usize,
 }
 
@@ -92,21 +97,24 @@ impl Default for LogSettings {
     }
 }
 
-/// Least number of sectors of a segment: a table, a batch and the end.
+/// Minimum size of a WAL segment in sectors: enough for a shard table, a batch and the closing block.
 const SEGMENT_SECTORS_MIN: usize = 4;
-/// Bytes that are reserved in a segment for its last block.
+/// Space reserved at the end of each WAL segment for its closing block, in bytes.
 const CLOSE_BYTES: usize = SECTOR_BYTES;
-/// Segments in use to which the log shrinks on a full disk. With one, each new segment would force checkpoints.
+/// Number of in-use segments to which the WAL shrinks when the disk is full. With only one, every new segment would
+/// force checkpoints.
 const FULL_DISK_SEGMENTS: u64 = 2;
 
-/// The meta shard gives up the oldest segment once the log has more segments than this. That shard writes too little to
-/// reach its own limits, so it would keep the log at its largest, and then free more segments at once than can be reused.
+/// Once the WAL has more segments than this, the meta shard is asked to checkpoint and release the oldest one. The meta
+/// shard writes too little to reach its own checkpoint thresholds. It would otherwise keep the WAL at its maximum size,
+/// and then free more segments at once than can be reused.
 const META_SEGMENTS_MAX: u64 = 3;
 
-/// An append recycles segments of at most so many bytes, or one. Each takes a sync, for which all writes wait.
+/// Maximum total size in bytes of the segments that one append recycles, although one segment is always allowed.
+/// Recycling a segment takes an fsync, which blocks all writes.
 const RECYCLED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The log of a node on its disk.
+/// A node's write-ahead log, which stores the Raft logs and hard states of all its shards.
 #[derive(Debug)]
 pub struct Log<D> {
     disk: D,
@@ -114,37 +122,38 @@ pub struct Log<D> {
     table: ShardTable,
     oldest: SegmentNumber,
     tail: Tail,
-    /// Segments that are ready for use, with the numbers that follow the current one.
+    /// Preallocated segments that are ready for use, numbered consecutively after the current segment.
     spares: VecDeque<SegmentNumber>,
     block: BlockBuffer,
-    /// A buffer for tables and ends of segments, used while `block` has a batch.
+    /// A second buffer for shard table blocks and closing blocks, which are written while `block` holds a pending
+    /// batch.
     control_block: BlockBuffer,
     scratch: Vec<u8>,
     failed: bool,
 }
 
-/// The end of the log: the position of the next block.
+/// The end of the WAL, where the next block will be written.
 #[derive(Debug)]
 struct Tail {
     segment: SegmentNumber,
     offset: usize,
     number: u32,
-    /// The CRC of the previous block.
+    /// The header CRC of the last block written, which the next block's header repeats.
     previous_crc: u32,
-    /// The level that a build needs to read the log up to here.
+    /// The feature level that a build needs in order to read the WAL up to this point.
     level: Level,
 }
 
 impl<D: LogDisk> Log<D> {
-    /// Creates the log of a new directory. Removes the remains of an interrupted creation.
+    /// Creates an empty WAL in a new data directory. Any files left by an interrupted earlier attempt are removed.
     ///
     /// # Errors
-    /// `Exists` if there is a log. `Disk` if it can't be created.
+    /// Returns `Exists` if there already is a WAL, or `Disk` if a disk operation fails.
     pub fn create(mut disk: D, settings: LogSettings) -> Result<Self, LogError> {
         check(&settings)?;
 
-        // An interrupted creation leaves only segments without a block. Anything else is a log, and must not be removed
-        // even if it is damaged.
+        // An interrupted creation only leaves segments that contain no block. Anything else is a real WAL, and must not
+        // be removed even if it is corrupt.
         let files = disk.segments()?;
         let mut bytes = Vec::new();
         for (number, size) in &files {
@@ -168,10 +177,11 @@ impl<D: LogDisk> Log<D> {
         Ok(log)
     }
 
-    /// Opens an existing log, and returns its content.
+    /// Opens an existing WAL, repairing a torn tail, and returns it with its recovered contents.
     ///
     /// # Errors
-    /// `Corrupt`, `Format` or `TooLarge`: nothing was changed, and the node must not start. `Disk`: the process must stop.
+    /// After `Corrupt`, `Format` or `TooLarge`, nothing was modified and the node must not start. After `Disk`, the
+    /// process must exit.
     pub fn open(mut disk: D, settings: LogSettings) -> Result<(Self, Recovered), LogError> {
         check(&settings)?;
         let read = recover::read(&mut disk, &settings);
@@ -188,7 +198,7 @@ impl<D: LogDisk> Log<D> {
         };
         let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, tail, recovery.spares);
 
-        // The process stopped after it had closed a segment, and before the next one got its table.
+        // The process stopped after closing a segment, but before writing the next segment's table.
         if log.tail.offset == 0 {
             point!(SegmentOpenedAtStart);
             log.encode_table();
@@ -197,36 +207,36 @@ impl<D: LogDisk> Log<D> {
         Ok((log, recovered))
     }
 
-    /// Reads the content of an existing log without changing anything.
+    /// Recovers the contents of an existing WAL without modifying it.
     ///
     /// # Errors
-    /// `Corrupt` or `Format`: it can't be used. `Disk`: it can't be read.
+    /// Returns `Corrupt`, `Format` or `TooLarge` if the WAL is unusable, or `Disk` if it can't be read.
     pub fn read(disk: &mut D, settings: &LogSettings) -> Result<Recovered, LogError> {
         check(settings)?;
         recover::read(disk, settings).map(|(_, recovered)| recovered)
     }
 
-    /// Writes a batch as one block and syncs it. A batch without records is written too.
+    /// Appends a batch to the WAL as one block and fsyncs it. An empty batch is also written.
     ///
     /// # Errors
-    /// After any error the process must stop: the content of the disk is unknown, and all further calls fail.
+    /// After any error, the process must exit: the disk's contents are unknown, and all further calls fail.
     pub fn append(&mut self, batch: &LogBatch) -> Result<LogReport, LogError> {
         if self.failed {
             return Err(LogError::Refused("the log failed earlier and accepts no more writes".to_owned()));
         }
 
-        // The flag is cleared only at the end, so any error below leaves the log refusing further batches.
+        // The flag is only cleared at the end, so any error below makes the WAL reject further batches.
         self.failed = true;
         self.encode(batch)?;
 
-        // A block never spans two segments, and each segment keeps room for the block that closes it.
+        // A block never spans two segments, and each segment reserves space for its closing block.
         let begins_segment = self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes;
         if begins_segment {
             self.rotate()?;
         }
 
-        // Usually one of the first shards still holds the oldest segment, which saves a walk over all shards for each
-        // block.
+        // Fast path: usually one of the first shards still needs the oldest segment, which avoids iterating over all
+        // shards for each block.
         let oldest = if self.table.shards_with_entries_in(self.oldest).next().is_some() {
             self.oldest
         } else if batch.is_disk_full {
@@ -241,8 +251,8 @@ impl<D: LogDisk> Log<D> {
         self.tail.level = self.tail.level.max(batch.level);
         self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
 
-        // Older segments may go only now that a synced block names this one as the oldest. Otherwise recovery would
-        // report them as missing.
+        // Older segments can only be recycled now that a synced block names `oldest` as the oldest segment. Otherwise
+        // recovery would report them as missing.
         self.recycle(oldest)?;
         if batch.is_disk_full {
             self.remove_spares()?;
@@ -256,11 +266,12 @@ impl<D: LogDisk> Log<D> {
         Ok(self.report(batch, begins_segment))
     }
 
-    /// Prepares the next segment if none is ready, so that no append has to do it. To be called in idle moments.
-    /// Returns `true` if one is ready; until then it must be called again after each append.
+    /// Preallocates the next WAL segment if there is no spare, so that an append doesn't have to. Call this when idle.
+    /// Returns `true` once a segment is ready. Until then, call it again after each append.
     ///
     /// # Errors
-    /// `Disk`. If the disk is full, the log can still be used until its current segment is full.
+    /// Returns `Disk` if a disk operation fails. If the disk is full, the WAL remains usable until its current segment
+    /// fills up.
     pub fn prepare_next(&mut self) -> Result<bool, LogError> {
         let is_ready = !self.spares.is_empty() || self.disk.prepare(self.settings.segment_bytes as u64)?;
         if is_ready {
@@ -269,14 +280,17 @@ impl<D: LogDisk> Log<D> {
         Ok(is_ready)
     }
 
-    /// Works towards a log without the segments up to `last`, whose content was destroyed while the node ran. Returns the
-    /// shards that still have entries there. The caller has them make checkpoints, and calls again. Once none is left,
-    /// the segments are recycled, and the log can be opened again.
+    /// Makes progress towards removing all segments up to `last` from the WAL, after their contents were destroyed
+    /// while the node was running.
+    ///
+    /// Returns the shards that still have live entries in those segments. The caller should checkpoint these shards and
+    /// call this again. Once no shard is left, the segments are recycled and the WAL can be reopened.
     ///
     /// # Errors
-    /// As [`Self::append`].
+    /// Fails like [`Self::append`].
     pub fn vacate(&mut self, last: SegmentNumber) -> Result<Vec<ShardId>, LogError> {
-        // A new segment begins with the table, which restores all votes and boundaries from memory.
+        // Start a new segment. It begins with the shard table, which rewrites all votes and truncation points from
+        // memory.
         if self.tail.segment <= last && !self.spares.is_empty() && !self.failed {
             self.failed = true;
             self.block.clear();
@@ -284,22 +298,22 @@ impl<D: LogDisk> Log<D> {
             self.failed = false;
         }
 
-        // Only an append recycles, and an idle node has none.
+        // Segments are only recycled by appends, and an idle node has none, so append empty batches.
         let empty = LogBatch { number: BatchNumber(0), records: Vec::new(), level: Level::FIRST, is_disk_full: false };
         while self.oldest <= last && self.oldest < self.oldest_needed() {
             self.append(&empty)?;
         }
 
-        // Until the disk has room for the next segment, checkpoints would free nothing.
+        // Checkpoints would free nothing until there is disk space for the next segment.
         Ok(self.table.shards_with_entries_in(last).filter(|_| self.tail.segment > last).collect())
     }
 
-    /// The disk, for upkeep that changes no content.
+    /// Returns the underlying disk, for maintenance that does not change the WAL's contents.
     pub fn disk_mut(&mut self) -> &mut D {
         &mut self.disk
     }
 
-    /// Makes the next segment if none is ready, however long it takes.
+    /// Creates the next segment if there is no spare, blocking until it is ready.
     fn make_next(&mut self) -> Result<(), LogError> {
         if self.spares.is_empty() {
             let next = SegmentNumber(self.tail.segment.0 + 1);
@@ -337,9 +351,9 @@ impl<D: LogDisk> Log<D> {
         Ok(())
     }
 
-    /// Closes the segment and begins the next one, so that the waiting block fits.
+    /// Closes the current segment and starts the next one, to make space for the pending block.
     fn rotate(&mut self) -> Result<(), LogError> {
-        // A batch that would not fit into a fresh segment either is refused before anything is written.
+        // Before writing anything, reject a batch that would not fit into a fresh segment either.
         self.encode_table();
         let needed = self.control_block.block_bytes() + self.block.block_bytes() + CLOSE_BYTES;
         if needed > self.settings.segment_bytes {
@@ -354,7 +368,7 @@ impl<D: LogDisk> Log<D> {
         let oldest = self.oldest_kept();
         self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Close, oldest)?;
 
-        // The closing block has overwritten the table in their shared buffer, so the table is encoded again.
+        // The closing block overwrote the table in their shared buffer, so encode the table again.
         let next = self.spares.pop_front().expect("a segment was prepared above");
         assert_eq!(next.0, self.tail.segment.0 + 1, "the closing block has named this segment");
         self.tail = Tail { segment: next, offset: 0, number: 1, ..self.tail };
@@ -369,30 +383,33 @@ impl<D: LogDisk> Log<D> {
         self.control_block.put(&self.scratch);
     }
 
-    /// Begins the segment with the table that has been encoded.
+    /// Writes the shard table, already encoded in `control_block`, as the first block of the current segment.
     fn write_table(&mut self) -> Result<(), LogError> {
         let oldest = self.oldest_kept();
         self.tail.write(&mut self.disk, &mut self.control_block, BlockKind::Table, oldest)
     }
 
-    /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
+    /// Returns the oldest segment that has a live entry according to the synced blocks, or the current segment if there
+    /// is no older one.
     fn oldest_needed(&self) -> SegmentNumber {
         self.table.oldest_live_segment().map_or(self.tail.segment, |held| held.min(self.tail.segment))
     }
 
-    /// The oldest segment that the next append leaves. Later appends recycle the other free ones.
+    /// Returns the oldest segment that will remain after the next append. An append recycles a limited number of
+    /// segments, and leaves any other free ones to later appends.
     fn oldest_kept(&self) -> SegmentNumber {
         let recycled_max = (RECYCLED_BYTES_MAX / self.settings.segment_bytes).max(1);
         self.oldest_needed().min(SegmentNumber(self.oldest.0 + recycled_max as u64))
     }
 
-    /// Recycles all segments below this one. A synced block must have named it as the oldest.
+    /// Recycles or deletes all segments before `oldest`. A synced block must already have named `oldest` as the oldest
+    /// segment.
     fn recycle(&mut self, oldest: SegmentNumber) -> Result<(), LogError> {
         assert!(oldest <= self.tail.segment, "the current segment is never recycled");
         while self.oldest < oldest {
             let last = self.spares.back().map_or(self.tail.segment, |spare| *spare);
             if self.spares.len() < self.settings.spares_max {
-                // The new number invalidates all stamps in the segment, so it need not be zeroed.
+                // The new number invalidates all stamps in the segment, so it doesn't need to be zeroed.
                 let next = SegmentNumber(last.0 + 1);
                 self.disk.rename(self.oldest, next)?;
                 self.spares.push_back(next);
@@ -405,8 +422,8 @@ impl<D: LogDisk> Log<D> {
         Ok(())
     }
 
-    /// Removes all spares but the next, without which the log could not go on. The last goes first, so that the
-    /// numbers of those that a crash leaves have no gap.
+    /// Deletes all spare segments except the next one, which the WAL needs in order to continue. They are deleted from
+    /// last to first, so that a crash leaves no gap in the segment numbers.
     fn remove_spares(&mut self) -> Result<(), LogError> {
         while self.spares.len() > 1
             && let Some(spare) = self.spares.pop_back()
@@ -423,15 +440,15 @@ impl<D: LogDisk> Log<D> {
         let is_too_large =
             bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
 
-        // Checkpoints can't free the current segment, so no shard is asked for one if that is all there is.
+        // Checkpoints can't free the current segment, so don't request any if it is the only one.
         let pinned = is_too_large && self.oldest < self.tail.segment;
         let pinned_by = if pinned { self.table.shards_with_entries_in(self.oldest).collect() } else { Vec::new() };
         let wants_meta_checkpoint = begins_segment
             && segments > META_SEGMENTS_MAX
             && self.table.shards_with_entries_in(self.oldest).any(|shard| shard == META_SHARD);
 
-        // Shards that were told to let go will write a record when they have. Empty blocks until then would only use
-        // up the last segment.
+        // Shards that were asked to release the oldest segment will write a record once they have. Writing empty blocks
+        // until then would only use up the last segment.
         let waits_for_shards = batch.is_disk_full && !pinned_by.is_empty();
         let can_shrink = self.spares.len() > 1 || (segments > FULL_DISK_SEGMENTS && !waits_for_shards);
 
@@ -450,7 +467,7 @@ impl<D: LogDisk> Log<D> {
 }
 
 impl Tail {
-    /// Writes a block at this position, syncs it, and moves on.
+    /// Writes a block at the end of the WAL, fsyncs it, and advances the write position.
     fn write<D: LogDisk>(
         &mut self,
         disk: &mut D,
@@ -463,7 +480,7 @@ impl Tail {
         let stamp = SectorStamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, kind, self.level, oldest, self.previous_crc);
         disk.write(self.segment, self.offset as u64, bytes)?;
-        // Recovery relies on this sync: only the last block of a log can be torn.
+        // Recovery relies on this fsync, which ensures that only the last block of the WAL can be torn.
         disk.sync(self.segment)?;
         self.offset += bytes.len();
         self.number += 1;

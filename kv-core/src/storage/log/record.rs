@@ -1,8 +1,8 @@
-//! The records in a block of the log. They belong to all shards, and take effect in their order.
+//! The records stored in WAL blocks. Records of all shards are interleaved, and take effect in order.
 //!
-//! Recovery combines the records, the oldest first, into one [`RecoveredShard`] for each shard. A later record replaces
-//! an earlier one. An entry removes all entries at or above its index. An install removes all earlier entries of its
-//! shard.
+//! Recovery replays the records from oldest to newest into one [`RecoveredShard`] per shard. A later record supersedes
+//! an earlier one. An entry replaces all of its shard's entries at or above its index. A snapshot install discards all
+//! of its shard's earlier entries.
 
 use std::collections::BTreeMap;
 
@@ -15,98 +15,104 @@ use crate::model::{
     types::{BatchNumber, Digest, LogIndex, ReplicaId, ShardId, Term},
 };
 
-/// The content of one block: the records of all turns since the last block, synced together.
+/// A group commit: the records from all event loop turns since the previous WAL block, which are written as one block
+/// and synced together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogBatch {
-    /// Its number, which is reported when it is synced.
+    /// The batch's sequence number, which is reported back once the batch is synced.
     pub number: BatchNumber,
-    /// Its records, at most [`BLOCK_BYTES_MAX`] bytes of them.
+    /// The records to write, with a total size of at most [`BLOCK_BYTES_MAX`] bytes.
     pub records: Vec<Record>,
-    /// The level that a build needs to read the records.
+    /// The feature level that a build needs in order to read the records.
     pub level: Level,
-    /// Whether the disk has no room for puts, so that the log should take as little of it as it can.
+    /// Whether the disk is too full to accept puts, in which case the WAL should use as little space as possible.
     pub is_disk_full: bool,
 }
 
-/// The log's report after a batch is synced.
+/// The status that the WAL reports after syncing a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
-    /// Size of the block that was written for the batch, in whole sectors.
+    /// Size in bytes of the block that was written for the batch, rounded up to whole sectors.
     pub block_bytes: u64,
-    /// The batch.
+    /// The sequence number of the batch that was synced.
     pub number: BatchNumber,
-    /// Size of the segments in use, in bytes, without those that are kept for later.
+    /// Total size of the WAL segments in use, in bytes, excluding spare segments.
     pub bytes: u64,
-    /// Size of the segments that are kept for later, in bytes.
+    /// Total size of the spare WAL segments that are kept for reuse, in bytes.
     pub spare_bytes: u64,
-    /// The size that the log keeps after a burst of writes unless the disk is full: one segment and all spares.
+    /// The disk space in bytes that the WAL retains after a burst of writes, unless the disk is full: one segment plus
+    /// the maximum number of spares.
     pub usual_bytes: u64,
-    /// Whether a further batch would bring the log closer to its size on a full disk.
+    /// Whether appending another batch would shrink the WAL towards the minimum size that it uses on a full disk.
     pub can_shrink: bool,
-    /// If the log is past half of its bound, or has to shrink for a full disk: the shards that still need the oldest segment.
+    /// The shards that still need the oldest WAL segment, and so prevent it from being recycled. Only filled in if the
+    /// WAL exceeds half of its size limit, or has to shrink because the disk is full.
     pub pinned_by: Vec<ShardId>,
-    /// Whether the meta shard should give up the oldest segment. That is not urgent, so the log asks once per new segment.
+    /// Whether the meta shard should checkpoint in order to release the oldest WAL segment. This is not urgent, so it
+    /// is only requested once per new segment.
     pub wants_meta_checkpoint: bool,
-    /// The time that the write and the sync took. The log has no clock, so its thread fills this in.
+    /// The duration of the write and the fsync, in microseconds. The WAL has no clock, so the WAL thread fills this in.
     pub sync_micros: u64,
 }
 
-/// Most bytes of records in one block. Further records wait for the next one.
+/// Maximum total size of the records in one WAL block, in bytes. Additional records wait for the next block.
 pub const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// A record about one shard.
+/// A WAL record, which changes the persistent Raft state of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// Creates a replica on this node, as if it had a snapshot at the boundary.
+    /// Creates a replica on this node. Its Raft log starts as if it had a snapshot at `boundary`.
     Create {
-        /// The shard.
+        /// The shard that the new replica belongs to.
         shard: ShardId,
-        /// The replica's id.
+        /// The id of the new replica.
         replica: ReplicaId,
-        /// Its hard state.
+        /// The new replica's initial term, vote and commit index.
         hard_state: HardState,
-        /// The start of its log.
+        /// The point after which the new replica's Raft log starts.
         boundary: Boundary,
     },
-    /// An entry. It removes all entries at or above its index.
+    /// Appends a Raft log entry, replacing all existing entries at or above its index.
     Entry {
-        /// The shard.
+        /// The shard whose Raft log the entry belongs to.
         shard: ShardId,
-        /// The entry.
+        /// The Raft log entry to append.
         entry: LogEntry,
     },
-    /// Term, vote and commit index.
+    /// Updates a replica's term, vote and commit index.
     HardState {
-        /// The shard.
+        /// The shard whose hard state changed.
         shard: ShardId,
-        /// The newest values.
+        /// The new term, vote and commit index.
         hard_state: HardState,
     },
-    /// Gives up the entries at or below the boundary. A checkpoint at or above it is durable.
+    /// Truncates a shard's Raft log, discarding the entries at or below `boundary`. A checkpoint at or above that index
+    /// is already durable.
     Boundary {
-        /// The shard.
+        /// The shard whose Raft log is truncated.
         shard: ShardId,
-        /// The last entry given up.
+        /// The new truncation point, which identifies the last discarded entry.
         boundary: Boundary,
     },
-    /// Replaces all earlier entries by a snapshot. Its files are in a staging directory, synced and verified.
+    /// Installs a Raft snapshot, which replaces all of the shard's earlier entries. The snapshot's files are already
+    /// synced and verified in a staging directory.
     Install {
-        /// The shard.
+        /// The shard whose state the snapshot replaces.
         shard: ShardId,
-        /// The snapshot.
+        /// The metadata of the snapshot to install.
         install: Install,
     },
-    /// Removes the replica from this node permanently.
+    /// Permanently removes a replica from this node.
     Tombstone {
-        /// The shard.
+        /// The shard that the removed replica belonged to.
         shard: ShardId,
-        /// The replica's id, which is never used again.
+        /// The id of the removed replica, which is never reused.
         replica: ReplicaId,
     },
 }
 
 impl Record {
-    /// The shard that the record is about.
+    /// Returns the shard that the record applies to.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         match self {
@@ -119,20 +125,23 @@ impl Record {
         }
     }
 
-    /// The level that a build needs to read it. That of an install follows from the state that it brings.
+    /// Returns the feature level that a build needs in order to read the record. For a snapshot install, the level
+    /// depends on the installed state instead, and is not reflected here.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            // An entry of a format that does not exist does not decode. It must not keep the node from starting.
+            // An entry with an unknown format simply fails to decode. Cap its level, so that it doesn't prevent the
+            // node from starting.
             Self::Entry { entry, .. } if entry.kind == EntryKind::Commands => level_of(&entry.data).min(Level::NEWEST),
             Self::Entry { .. } => Level::MEMBERS,
-            // Founding begins behind index 1. A replica that is added later begins with an empty log.
+            // A replica created at bootstrap starts after index 1, whereas one that is added later starts with an empty
+            // log.
             Self::Create { boundary, .. } if boundary.index == LogIndex(0) => Level::MEMBERS,
             _ => Level::FIRST,
         }
     }
 
-    /// An estimate of its bytes in a block, never too low.
+    /// Returns an upper bound on the record's encoded size, in bytes.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         match self {
@@ -146,96 +155,97 @@ impl Record {
     }
 }
 
-/// An entry of a shard's log.
+/// An entry in a shard's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its index.
+    /// The entry's index in the Raft log.
     pub index: LogIndex,
-    /// The term of the leader that proposed it.
+    /// The term of the leader that proposed the entry.
     pub term: Term,
-    /// The kind of the data.
+    /// The type of the entry, which determines how `data` is decoded.
     pub kind: EntryKind,
-    /// raft's own context.
+    /// The entry's context field, as used by raft-rs.
     pub context: Bytes,
-    /// Encoded commands, or an encoded configuration change.
+    /// The entry's payload: a batch of encoded commands, or an encoded configuration change.
     pub data: Bytes,
 }
 
-/// The kind of an entry's data.
+/// The type of a Raft log entry's payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EntryKind {
-    /// Commands for the state; empty in a leader's first entry.
+    /// A batch of state machine commands. The batch is empty in a new leader's first entry.
     #[default]
     Commands,
-    /// A change of configuration in raft's old form.
+    /// A membership change in the legacy format of raft-rs (`ConfChange`).
     Configuration,
-    /// A change of configuration that may be joint.
+    /// A membership change that may use joint consensus (`ConfChangeV2`).
     ConfigurationV2,
 }
 
-/// The persistent state of a replica (Raft paper, figure 2), together with its commit index.
+/// A replica's persistent Raft state (see figure 2 of the Raft paper), plus its commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The latest term seen.
+    /// The latest term that the replica has seen.
     pub term: Term,
-    /// The replica that it voted for in that term; 0 for none.
+    /// The candidate that the replica voted for in the current term, or 0 if it has not voted.
     pub vote: ReplicaId,
-    /// The highest index known to be committed.
+    /// The highest log index known to be committed.
     pub commit: LogIndex,
 }
 
-/// The start of a replica's log: the last entry before it, which is in the checkpoint.
+/// The truncation point of a replica's Raft log. It describes the entry just before the first retained one, which the
+/// checkpoint covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Boundary {
-    /// The index of the last entry given up.
+    /// The index of the last truncated entry.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the last truncated entry.
     pub term: Term,
-    /// The configuration at that index.
+    /// The Raft configuration as of the last truncated entry.
     pub configuration: Configuration,
 }
 
-/// A snapshot from another replica.
+/// The metadata of a Raft snapshot that was received from another replica and is being installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Install {
-    /// The last index that the snapshot covers.
+    /// The index of the last log entry that the snapshot covers.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the last log entry that the snapshot covers.
     pub term: Term,
-    /// The configuration at that index.
+    /// The Raft configuration as of the snapshot's index.
     pub configuration: Configuration,
-    /// The staging directory with the files.
+    /// The staging directory that holds the snapshot's files.
     pub staging: StagingId,
-    /// The digest of the state at that index.
+    /// The digest of the shard's state at the snapshot's index.
     pub digest: Digest,
 }
 
-/// Identifies a staging directory: the hash of its list of files.
+/// Identifies the staging directory of an incoming Raft snapshot. The id is the hash of the snapshot's file list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StagingId(pub u128);
 
-/// The state of one shard, as recovered from the log.
+/// The Raft state of one shard's local replica, as recovered from the WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredShard {
-    /// The replica's id.
+    /// The id of the shard's replica on this node.
     pub replica: ReplicaId,
-    /// Its hard state.
+    /// The replica's last persisted term, vote and commit index.
     pub hard_state: HardState,
-    /// The start of its log.
+    /// The truncation point, after which the replica's Raft log starts.
     pub boundary: Boundary,
-    /// The entries above the boundary, without gaps.
+    /// The contiguous Raft log entries after the truncation point.
     pub entries: Vec<LogEntry>,
-    /// The newest install, if one is in the log.
+    /// The most recent snapshot install, if the WAL still records one.
     pub install: Option<Install>,
 }
 
-/// The content of a log after recovery.
+/// The contents of a node's WAL after recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// Every shard with a replica here.
+    /// The recovered state of every shard that has a replica on this node.
     pub shards: BTreeMap<ShardId, RecoveredShard>,
-    /// Replicas that were removed from this node permanently.
+    /// The replicas that were permanently removed from this node, each with its shard.
     pub tombstones: BTreeMap<ReplicaId, ShardId>,
-    /// The level that a build needs to read the log.
+    /// The feature level that a build needs in order to read the WAL.
     pub level: Level,
 }

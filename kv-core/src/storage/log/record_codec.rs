@@ -1,6 +1,7 @@
-//! The encoding of records in a block: a kind byte, the shard, then the fields. Numbers are varints.
+//! The encoding of the records in a WAL block: a kind byte, the shard id, and then the record's fields. Numbers are
+//! varints.
 //!
-//! | kind | record | fields after the shard |
+//! | kind | record | fields after the shard id |
 //! |---|---|---|
 //! | 1 | entry | index, term, kind, context, data |
 //! | 2 | hard state | term, vote, commit |
@@ -9,7 +10,7 @@
 //! | 5 | tombstone | replica |
 //! | 6 | create | replica, hard state, boundary |
 //!
-//! The number of a kind is never used again for another one.
+//! A kind byte is never reused for a different type of record.
 
 use bytes::Bytes;
 
@@ -31,7 +32,8 @@ const INSTALL: u8 = 4;
 const TOMBSTONE: u8 = 5;
 const CREATE: u8 = 6;
 
-/// Adds a record to a block. `scratch` is memory for the small fields, so that an entry's data is copied only once.
+/// Encodes a record and appends it to a WAL block. Only the small fields go through `scratch`, so an entry's data is
+/// copied just once.
 pub(crate) fn put_record(record: &Record, block: &mut BlockBuffer, scratch: &mut Vec<u8>) {
     scratch.clear();
     let head = |out: &mut Vec<u8>, kind, shard: ShardId| {
@@ -78,10 +80,10 @@ pub(crate) fn put_record(record: &Record, block: &mut BlockBuffer, scratch: &mut
     block.put(scratch);
 }
 
-/// Reads the records of a block one by one. A block may have millions of records of three bytes, which would take a
-/// hundred times as much memory if all were decoded at once.
+/// Lazily decodes the records in a WAL block's payload. A block can hold millions of three-byte records, which would
+/// take a hundred times as much memory if they were all decoded at once.
 ///
-/// An item is an error if the bytes are not records. Items after an error are meaningless.
+/// The iterator yields an error if the bytes are not a valid record. Any items after an error are meaningless.
 pub(crate) fn read_records(payload: Bytes) -> impl Iterator<Item = Result<Record, CodecError>> {
     let mut reader = Reader::new(payload);
     std::iter::from_fn(move || (reader.remaining() > 0).then(|| read_record(&mut reader)))
@@ -116,9 +118,9 @@ fn read_entry(reader: &mut Reader) -> Result<LogEntry, CodecError> {
             2 => EntryKind::ConfigurationV2,
             _ => return Err(CodecError("the kind of an entry")),
         },
-        // A copy, so that a small entry does not keep its whole block in memory.
+        // Copy the context, so that a small entry does not keep its whole block in memory.
         context: Bytes::copy_from_slice(&reader.bytes()?),
-        // A slice of the block. A caller that keeps the entry copies it.
+        // The data is a slice of the block. A caller that keeps the entry should copy it.
         data: reader.bytes()?,
     })
 }
@@ -131,14 +133,14 @@ fn entry_kind_byte(kind: EntryKind) -> u8 {
     }
 }
 
-/// Appends a hard state.
+/// Encodes a Raft hard state and appends it to `out`.
 pub(crate) fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     put_varint(out, hard_state.term.0);
     put_varint(out, hard_state.vote.0);
     put_varint(out, hard_state.commit.0);
 }
 
-/// Reads a hard state.
+/// Decodes a Raft hard state written by `put_hard_state`.
 pub(crate) fn read_hard_state(reader: &mut Reader) -> Result<HardState, CodecError> {
     Ok(HardState {
         term: Term(reader.varint()?),
@@ -147,14 +149,14 @@ pub(crate) fn read_hard_state(reader: &mut Reader) -> Result<HardState, CodecErr
     })
 }
 
-/// Appends a boundary.
+/// Encodes a log truncation point and appends it to `out`.
 pub(crate) fn put_boundary(out: &mut Vec<u8>, boundary: &Boundary) {
     put_varint(out, boundary.index.0);
     put_varint(out, boundary.term.0);
     boundary.configuration.encode(out);
 }
 
-/// Reads a boundary.
+/// Decodes a log truncation point written by `put_boundary`.
 pub(crate) fn read_boundary(reader: &mut Reader) -> Result<Boundary, CodecError> {
     Ok(Boundary {
         index: LogIndex(reader.varint()?),
@@ -163,7 +165,7 @@ pub(crate) fn read_boundary(reader: &mut Reader) -> Result<Boundary, CodecError>
     })
 }
 
-/// Appends an install.
+/// Encodes the metadata of a snapshot install and appends it to `out`.
 pub(crate) fn put_install(out: &mut Vec<u8>, install: &Install) {
     put_varint(out, install.index.0);
     put_varint(out, install.term.0);
@@ -172,7 +174,7 @@ pub(crate) fn put_install(out: &mut Vec<u8>, install: &Install) {
     put_u128(out, install.digest.0);
 }
 
-/// Reads an install.
+/// Decodes the snapshot metadata written by `put_install`.
 pub(crate) fn read_install(reader: &mut Reader) -> Result<Install, CodecError> {
     Ok(Install {
         index: LogIndex(reader.varint()?),

@@ -1,23 +1,24 @@
-//! Recovery: reads a log to its end, distinguishes a torn end from damage, and combines the records.
+//! WAL recovery: reads the WAL to its end, distinguishes a torn tail from corruption, and replays the records.
 //!
-//! Only the last block of a log can be unsynced, because the next one is written after the sync has returned. A block
-//! is the last one if and only if no later sector of its segment has a higher block number of this epoch, and no later
-//! segment has a higher epoch.
+//! Only the last block of the WAL can be unsynced, because a block is only written after the previous one's fsync has
+//! returned. A block is the last one if and only if no later sector in its segment has a higher block number in the
+//! same epoch, and no later segment has a stamp with a higher epoch.
 //!
-//! | content of the block | it is the last block | other blocks follow |
+//! | state of the block | if it is the last block | if other blocks follow |
 //! |---|---|---|
-//! | CRCs correct (stamps may be damaged) | valid | valid |
-//! | a CRC wrong, and a sector without its stamp | torn, never acknowledged: removed | corruption |
-//! | a CRC wrong, and all stamps correct | corruption | corruption |
+//! | CRCs are valid (stamps may be corrupt) | valid | valid |
+//! | a CRC is invalid, and a sector is missing its stamp | torn and never acknowledged: discarded | corruption |
+//! | a CRC is invalid, and all stamps are valid | corruption | corruption |
 //!
-//! A segment that is missing or has a wrong length is corruption. So is a record that contradicts earlier ones. One
-//! case can't be detected from the log alone: if the disk loses whole sectors of the very last block after it was
-//! synced, that block looks torn.
+//! A segment that is missing or has the wrong size counts as corruption, and so does a record that contradicts earlier
+//! ones. One case can't be detected from the WAL alone: if the disk loses whole sectors of the very last block after it
+//! was synced, that block looks torn.
 //!
-//! There are two steps. [`read`] changes nothing and may fail. [`repair`] prepares the log for further writes. It
-//! writes the last block again in place and syncs everything that was read, because after a failed sync or a kill the
-//! page cache may have data that is not on the disk. It also writes zeros over everything behind the last block,
-//! whatever the cache shows there: a torn block must be gone before its position and its block number are used again.
+//! Recovery has two phases. [`read`] modifies nothing and may fail. [`repair`] then prepares the WAL for further
+//! writes. It rewrites the last block in place and fsyncs everything that was read, because after a failed fsync or a
+//! killed process, the page cache may hold data that is not on disk. It also zeroes everything after the last block,
+//! regardless of what the page cache shows there, because a torn block must be erased before its position and block
+//! number are reused.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,60 +43,62 @@ use super::{
     table::ShardTable,
 };
 
-/// A log that has been read and is intact.
+/// The state built up while reading the WAL. After a successful read, it describes an intact WAL and where writing
+/// resumes.
 pub(crate) struct Recovery {
-    /// The state of the log for all shards.
+    /// The per-shard state according to the records read so far.
     pub(crate) table: ShardTable,
-    /// The lowest segment.
+    /// The lowest-numbered segment on disk.
     pub(crate) oldest: SegmentNumber,
-    /// The segment for the next write.
+    /// The segment being read. After recovery, the next block is written to it.
     pub(crate) current: SegmentNumber,
-    /// The offset of the next write in it; 0 if it has no table yet.
+    /// The byte offset of the next block in the current segment. It is 0 if the segment has no shard table yet.
     pub(crate) offset: usize,
-    /// The number of the next block there.
+    /// The number of the next block in the current segment.
     pub(crate) number: u32,
-    /// The CRC of the last block.
+    /// The header CRC of the last valid block.
     pub(crate) previous_crc: u32,
-    /// The level that a build needs to read the log.
+    /// The feature level that a build needs in order to read the WAL.
     pub(crate) level: Level,
-    /// The newest level that this build reads.
+    /// The highest feature level that this build can read.
     level_max: Level,
-    /// The position of the last block.
+    /// The segment and byte offset of the last valid block.
     last_block: (SegmentNumber, usize),
-    /// Its bytes, with correct stamps.
+    /// A copy of the last valid block with its stamps corrected, which `repair` writes back to disk.
     last_block_bytes: Vec<u8>,
-    /// Segments that are ready for use.
+    /// The preallocated segments after the end of the WAL that are ready for use.
     pub(crate) spares: VecDeque<SegmentNumber>,
-    /// Files to remove: segments whose creation was interrupted.
+    /// Segments whose creation was interrupted, which `repair` deletes.
     unfinished: Vec<SegmentNumber>,
     entries: BTreeMap<ShardId, Entries>,
-    /// The oldest segment that must exist, according to the last block.
+    /// The oldest segment that must exist, according to the header of the last valid block.
     oldest_required: SegmentNumber,
     pass: Pass,
 }
 
-/// What a pass over the log does with the entries.
+/// How a recovery pass over the WAL handles Raft log entries.
 enum Pass {
-    /// It only counts their sizes.
+    /// Only measures the sizes of the entries, without loading them.
     Measure(EntrySizes),
-    /// It loads them. If an earlier pass has found the table at the log's end, it skips those that are not live there.
+    /// Loads the entries into memory. If an earlier pass provided the shard table as of the end of the WAL, entries
+    /// that are no longer live in it are skipped.
     Load(Option<ShardTable>),
 }
 
-/// The entries of a shard that have been read.
+/// The Raft log entries of one shard that recovery has read so far.
 struct Entries {
-    /// The index of the first entry; if there is none, one above the shard's last index.
+    /// The index of the first entry in `entries`. If there are none, this is the shard's last index plus one.
     first: u64,
     entries: VecDeque<LogEntry>,
     data: EntryData,
-    /// Bytes of data that were read since entries were last given up.
+    /// Number of bytes of entry data read since the shard's log was last truncated.
     data_bytes: usize,
 }
 
-/// Reads the whole log without changing anything.
+/// Reads and validates the entire WAL without modifying it.
 ///
 /// # Errors
-/// If it can't be read, is damaged, or needs too much memory.
+/// Fails if the WAL can't be read, is corrupt, or needs too much memory.
 pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(Recovery, Recovered), LogError> {
     let files = disk.segments()?;
     let Some((oldest, _)) = files.first().copied() else {
@@ -105,8 +108,8 @@ pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(
         return Err(LogError::corrupt(*number, 0, "the log has an impossible number of segments"));
     }
 
-    // A single pass holds each entry until it meets the boundary that gives it up. That takes as much memory as the
-    // writer of the log had, which may be far more than there is now.
+    // A single pass keeps each entry in memory until it reaches the record that truncates it. That needs as much memory
+    // as the process that wrote the WAL had, which may be far more than is available now.
     let mut segment = vec![0; settings.segment_bytes];
     let mut last_table = None;
     if files.len() as u64 * settings.segment_bytes as u64 > settings.single_pass_bytes_max {
@@ -123,7 +126,8 @@ pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(
     let mut recovery = Recovery::new(oldest, settings.level_max, Pass::Load(last_table));
     recovery.read_segments(disk, &files, &mut segment)?;
 
-    // A crash tears only the last block. If a later segment has been written, the end that was found is damage.
+    // A crash can only tear the last block. If a later segment was written to, the apparent end of the WAL is actually
+    // corruption.
     let end = recovery.current;
     for (number, bytes) in files.into_iter().filter(|(number, _)| *number > end) {
         recovery.read_spare(disk, number, bytes, &mut segment)?;
@@ -133,12 +137,12 @@ pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(
     Ok((recovery, recovered))
 }
 
-/// Prepares a log that was read for further writes.
+/// Prepares a recovered WAL for further writes, by erasing a torn tail and making everything that was read durable.
 ///
 /// # Errors
-/// If the disk fails; then the process must stop.
+/// Fails if a disk operation fails, in which case the process must exit.
 pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_bytes: usize) -> Result<(), LogError> {
-    // A torn block must be gone before its position and its block number are used again.
+    // A torn block must be erased before its position and block number are reused.
     let zeros = vec![0; (segment_bytes - recovery.offset).min(ZEROS_BYTES)];
     let mut offset = recovery.offset;
     while offset < segment_bytes {
@@ -147,7 +151,7 @@ pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_byte
         offset += bytes;
     }
 
-    // After a failed sync or a kill, the page cache may hold data that was read but is not on the disk.
+    // After a failed fsync or a killed process, recovery may have read data from the page cache that is not on disk.
     let (segment, offset) = recovery.last_block;
     disk.write(segment, offset as u64, &recovery.last_block_bytes)?;
     for number in recovery.oldest.0..=recovery.current.0 {
@@ -164,9 +168,10 @@ pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_byte
     Ok(())
 }
 
-/// Far more segments than any log reaches, and far below the greatest u64, so that there is always a next number.
+/// The highest valid WAL segment number. It is far above anything that a real WAL reaches, and far enough below
+/// `u64::MAX` that incrementing it never overflows.
 const SEGMENT_NUMBER_MAX: u64 = u64::MAX / 2;
-/// Number of zeros in one write.
+/// Number of zero bytes per write when erasing the tail of a WAL segment.
 const ZEROS_BYTES: usize = 1024 * 1024;
 
 impl Recovery {
@@ -190,7 +195,7 @@ impl Recovery {
         }
     }
 
-    /// Reads the segments up to the log's end, each into the buffer `segment`.
+    /// Reads all segments up to the end of the WAL, using `segment` as the read buffer.
     fn read_segments<D: LogDisk>(
         &mut self,
         disk: &mut D,
@@ -214,8 +219,8 @@ impl Recovery {
         }
     }
 
-    /// Reads the current segment from its start. Returns `true` if it is closed, and the next segment is now the
-    /// current one.
+    /// Replays the blocks of the current segment from its start. Returns `true` if the segment is closed, in which case
+    /// the next segment becomes the current one.
     fn read_segment(&mut self, segment: &[u8]) -> Result<bool, LogError> {
         let mut last = None;
         loop {
@@ -239,7 +244,7 @@ impl Recovery {
                     self.number += 1;
                 }
                 BlockRead::Torn => {
-                    // An intact log ends in this way too, since the free space behind it lacks the expected stamp.
+                    // An intact WAL also ends here, since the free space after it doesn't have the expected stamp.
                     self.check_that_none_follows(segment)?;
                     if let Some((offset, block, stamp)) = last {
                         self.keep_last_block(offset, block, stamp);
@@ -258,9 +263,9 @@ impl Recovery {
         block::restamp(&mut self.last_block_bytes, stamp);
     }
 
-    /// Takes in a valid block. Returns whether it closes the segment.
+    /// Replays a block whose CRCs are valid. Returns whether it is the segment's closing block.
     fn read_good_block(&mut self, block: &[u8], header: &Header) -> Result<bool, LogError> {
-        // The log's first block has no predecessor on the disk, so the check of the chain begins with the second.
+        // The WAL's first block has no predecessor on disk, so checking the CRC chain starts with the second block.
         let first_of_log = self.current == self.oldest && self.number == 1;
         if !first_of_log && header.previous != self.previous_crc {
             return Err(self.corrupt("a block does not follow the one before it"));
@@ -280,11 +285,11 @@ impl Recovery {
         match (header.kind, self.number) {
             (BlockKind::Table, 1) => {
                 let table = ShardTable::decode(payload).map_err(|error| self.corrupt(error.0))?;
-                // Only the first table seeds the state. Each later one must agree with the records that were read
-                // since.
+                // Only the first table initializes the state. Every later table must match the result of replaying the
+                // records.
                 if first_of_log {
-                    // The entries up to the table's last indexes were in segments that are gone, so each shard's
-                    // entries begin behind those.
+                    // The entries up to each shard's last index in the table were in segments that no longer exist, so
+                    // the recovered entries start after that index.
                     let first = |row: &super::table::Row| row.last.0.saturating_add(1);
                     let entries = table.rows.iter();
                     self.entries = entries.map(|(shard, row)| (*shard, Entries::new(first(row)))).collect();
@@ -308,8 +313,8 @@ impl Recovery {
         }
     }
 
-    /// Takes in the records of a block. If a later record of the block turns out to be invalid, the whole recovery
-    /// fails, so no changes need to be undone.
+    /// Replays the records of a batch block. If any record is invalid, the whole recovery fails, so earlier records
+    /// need no rollback.
     fn read_batch(&mut self, payload: Bytes) -> Result<(), LogError> {
         let mut shards = BTreeSet::new();
         for record in read_records(payload) {
@@ -321,7 +326,7 @@ impl Recovery {
         self.table.check_commits(shards.into_iter()).map_err(|what| self.corrupt(what))
     }
 
-    /// Takes the entry out of a record that the table has accepted.
+    /// Updates the recovered Raft log entries for a record that was already applied to the shard table.
     fn fold(&mut self, record: Record) {
         let last_table = match &mut self.pass {
             Pass::Measure(sizes) => return sizes.count_record(&record, &self.table),
@@ -338,7 +343,8 @@ impl Recovery {
             Record::Tombstone { shard, .. } => {
                 self.entries.remove(&shard);
             }
-            // The entries before this one are given up too, and it overwrites those behind it.
+            // This entry gets truncated later, and so do the entries before it. It also overwrites any entries after
+            // it.
             Record::Entry { shard, entry } if is_given_up(shard, entry.index) => {
                 self.entries.insert(shard, Entries::new(entry.index.0.saturating_add(1)));
             }
@@ -359,10 +365,11 @@ impl Recovery {
         }
     }
 
-    /// Checks that no block follows. If one does, the current block should not be torn or missing.
+    /// Checks that no later block follows the current position in the segment. If one does, the torn or missing block
+    /// at this position means that the WAL is corrupt.
     fn check_that_none_follows(&self, segment: &[u8]) -> Result<(), LogError> {
-        // Stamps of earlier epochs are the old content of a recycled segment, and this block's own are its torn
-        // remains. Only a later stamp proves that this block was synced.
+        // Stamps from earlier epochs are stale data in a recycled segment, and this block's own stamps are its torn
+        // remains. Only a later stamp shows that this block was synced.
         let later = |stamp: &SectorStamp| {
             stamp.epoch > self.current || stamp.epoch == self.current && stamp.number > self.number
         };
@@ -384,7 +391,8 @@ impl Recovery {
         }
     }
 
-    /// Checks that a segment behind the end of the log is unused.
+    /// Checks that a segment after the end of the WAL is unused, and classifies it as a spare or as an unfinished file
+    /// to delete.
     fn read_spare<D: LogDisk>(
         &mut self,
         disk: &mut D,
@@ -404,7 +412,7 @@ impl Recovery {
         }
 
         let next = self.spares.back().map_or(self.current.0, |spare| spare.0) + 1;
-        // A wrong length is not damage here: the creation of the segment was interrupted.
+        // A wrong size is not corruption here. It means that the segment's creation was interrupted.
         if bytes == buffer.len() as u64 && next == number.0 {
             self.spares.push_back(number);
         } else {
@@ -419,8 +427,8 @@ impl Recovery {
             return Err(LogError::corrupt(self.oldest, 0, "the first block of the log is missing"));
         }
 
-        // The last block names the oldest segment that must exist. Still older ones do no harm: the process stopped
-        // before it had recycled them.
+        // The last block names the oldest segment that must exist. Even older segments are harmless: the process
+        // stopped before recycling them.
         if self.oldest_required < self.oldest {
             return Err(LogError::corrupt(self.oldest_required, 0, "the segment is missing"));
         }
@@ -428,8 +436,8 @@ impl Recovery {
         let mut shards = BTreeMap::new();
         for (shard, row) in &self.table.rows {
             let entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
-            // Every entry from the boundary to the last index must have been read. Otherwise one that is still needed
-            // was in a segment that is gone.
+            // Every entry from the truncation point to the last index must have been read. Otherwise an entry that is
+            // still needed was in a segment that no longer exists.
             let complete = entries.first.checked_sub(1) == Some(row.boundary.index.0)
                 && entries.entries.len() as u64 == row.last.0 - row.boundary.index.0;
             if !complete {
@@ -469,18 +477,18 @@ impl Entries {
         Self { first, entries: VecDeque::new(), data: EntryData::default(), data_bytes: 0 }
     }
 
-    /// Adds an entry, and removes all entries at or above its index. It must not leave a gap.
+    /// Appends an entry, first removing any entries at or above its index. The entry must not leave a gap in the log.
     fn push(&mut self, mut entry: LogEntry) {
-        // The data is a slice of its block's payload. A copy keeps a single entry from holding that whole block in
+        // The data is a slice of the block's payload. Copy it, so that a single entry does not keep the whole block in
         // memory.
         entry.data = self.data.copy(&entry.data, self.data_bytes);
         self.data_bytes += entry.data.len();
 
         match entry.index.0.checked_sub(self.first).and_then(|position| usize::try_from(position).ok()) {
-            // A later leader has overwritten the entries from here on.
+            // Remove any entries from this index on, which a later leader overwrote.
             Some(position) => self.entries.truncate(position),
             None => {
-                // The entry overwrites one from a segment that is gone, and with it all that were read since.
+                // The entry overwrites one from a segment that no longer exists, and therefore all entries read so far.
                 self.first = entry.index.0;
                 self.entries.clear();
             }
@@ -488,24 +496,24 @@ impl Entries {
         self.entries.push_back(entry);
     }
 
-    /// Removes all entries at or below a boundary.
+    /// Removes all entries with an index at or below `boundary`.
     fn truncate_prefix(&mut self, boundary: LogIndex) {
         let gone = usize::try_from(boundary.0.saturating_add(1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.entries.drain(..gone.min(self.entries.len()));
 
-        // Later entries get a new chunk, so that they don't keep the removed ones in memory.
+        // Start a new chunk, so that later entries don't keep the removed ones in memory.
         self.data = EntryData::default();
         self.data_bytes = 0;
         self.first = self.first.max(boundary.0.saturating_add(1));
     }
 }
 
-/// The payload of a segment's last block: the number of the next segment, which is also its epoch.
+/// Returns the payload of the closing block for `segment`: the number (and thus the epoch) of the next segment.
 pub(crate) fn close_payload(segment: SegmentNumber) -> [u8; 8] {
     (segment.0 + 1).to_le_bytes()
 }
 
-/// Whether these bytes, the start of a segment, begin with a block. The block may be damaged.
+/// Returns whether `bytes`, read from the start of segment `number`, begin with a WAL block, even a corrupt one.
 pub(crate) fn begins_a_segment(bytes: &[u8], number: SegmentNumber, level_max: Level) -> bool {
     bytes.len() >= SECTOR_BYTES
         && !matches!(block::read_block(bytes, 0, SectorStamp { epoch: number, number: 1 }, level_max), BlockRead::Torn)

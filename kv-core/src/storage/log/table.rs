@@ -1,9 +1,10 @@
-//! The state of the log for every shard, without the entries. Batches to be appended and blocks that are recovered are
-//! checked by the same rules.
+//! The shard table: the WAL's state for every shard, apart from the entries themselves. The same rules validate both
+//! batches being appended and blocks being recovered.
 //!
-//! Every segment begins with this table, so that votes, terms, boundaries, installs and tombstones are not lost with a
-//! recycled segment. The table also has the last index of each shard's log. From this, recovery knows which entries
-//! were in segments that are gone, and refuses a log in which one of them is still needed.
+//! Every segment starts with a copy of this table, so that votes, terms, truncation points, snapshot installs and
+//! tombstones are not lost when a segment is recycled. The table also holds the last index of each shard's Raft log.
+//! Recovery uses this to determine which entries were in segments that no longer exist, and rejects the WAL if any of
+//! them is still needed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,38 +23,39 @@ use super::{
     record_codec::{put_boundary, put_hard_state, put_install, read_boundary, read_hard_state, read_install},
 };
 
-/// The state of the log for all shards.
+/// The WAL's state for all shards, apart from the Raft log entries themselves. A copy is written at the start of every
+/// segment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardTable {
-    /// Every shard with a replica here.
+    /// The state of every shard that has a replica on this node.
     pub(crate) rows: BTreeMap<ShardId, Row>,
-    /// Replicas that were removed from this node permanently.
+    /// The replicas that were permanently removed from this node, each with its shard.
     pub(crate) tombstones: BTreeMap<ReplicaId, ShardId>,
 }
 
-/// The state of the log for one shard.
+/// One shard's row in the WAL's shard table: its persistent Raft state and the extent of its log.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
-    /// The replica's id.
+    /// The id of the shard's replica on this node.
     pub(crate) replica: ReplicaId,
-    /// The newest hard state.
+    /// The replica's most recently recorded term, vote and commit index.
     pub(crate) hard_state: HardState,
-    /// The newest boundary.
+    /// The current truncation point of the shard's Raft log.
     pub(crate) boundary: Boundary,
-    /// The newest install, until a boundary has passed it.
+    /// The most recent snapshot install. It is cleared once the log is truncated past the snapshot's index.
     pub(crate) install: Option<Install>,
-    /// Index of the last entry; the boundary's if there is none.
+    /// The index of the shard's last log entry, or of the truncation point if the log is empty.
     pub(crate) last: LogIndex,
-    /// Segments with live entries (above the boundary and not overwritten), each with the index of its last live entry;
-    /// both ascending. Not part of the table on disk: recovery computes it again.
+    /// The segments that hold this shard's live entries (those that are neither truncated nor overwritten), each with
+    /// the index of its last live entry, in ascending order. This is not stored on disk: recovery recomputes it.
     live_segments: VecDeque<(SegmentNumber, LogIndex)>,
 }
 
 impl ShardTable {
-    /// Applies the records of one block in this segment.
+    /// Validates and applies the records of one block, which is stored in `segment`.
     ///
     /// # Errors
-    /// The contradiction to the log so far. The table must not be used after that.
+    /// Returns a description if a record contradicts the WAL so far. The table must not be used afterwards.
     pub(crate) fn apply(&mut self, records: &[Record], segment: SegmentNumber) -> Result<(), &'static str> {
         for record in records {
             self.apply_record(record, segment)?;
@@ -61,12 +63,12 @@ impl ShardTable {
         self.check_commits(records.iter().map(Record::shard))
     }
 
-    /// Checks that the log of these shards reaches their commit index. Must be called after all records of a block have
-    /// been applied.
+    /// Checks that the Raft log of each given shard extends at least to its commit index. Must be called after applying
+    /// all records of a block.
     ///
     /// # Errors
-    /// The contradiction. It can come from a hard state, but also from an entry or an install that ends the log below
-    /// an earlier commit index.
+    /// Returns a description of the violation. It can be caused by a hard state, or by an entry or snapshot install
+    /// that leaves the log ending below an earlier commit index.
     pub(crate) fn check_commits(&self, mut shards: impl Iterator<Item = ShardId>) -> Result<(), &'static str> {
         let ends_too_early = |row: &Row| row.hard_state.commit > row.last;
         if shards.any(|shard| self.rows.get(&shard).is_some_and(ends_too_early)) {
@@ -75,18 +77,18 @@ impl ShardTable {
         Ok(())
     }
 
-    /// Shards with live entries in the segment, which must be the oldest.
+    /// Returns the shards that have live entries in segment `oldest` or an earlier one.
     pub(crate) fn shards_with_entries_in(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
         let holds = move |row: &Row| row.live_segments.front().is_some_and(|(segment, _)| *segment <= oldest);
         self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
     }
 
-    /// The lowest segment that holds a live entry.
+    /// Returns the oldest segment that holds a live entry of any shard.
     pub(crate) fn oldest_live_segment(&self) -> Option<SegmentNumber> {
         self.rows.values().filter_map(|row| row.live_segments.front()).map(|(segment, _)| *segment).min()
     }
 
-    /// Whether both tables have the same content on disk.
+    /// Returns whether the two tables are equal in all fields that are stored on disk.
     pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         let same = |(a_shard, a): (&ShardId, &Row), (b_shard, b): (&ShardId, &Row)| {
             a_shard == b_shard
@@ -101,10 +103,11 @@ impl ShardTable {
             && self.rows.iter().zip(&other.rows).all(|(a, b)| same(a, b))
     }
 
-    /// Applies one record of a block. After the last one, [`ShardTable::check_commits`] must be called.
+    /// Validates and applies a single record. After the last record of a block, the caller must call
+    /// [`ShardTable::check_commits`].
     ///
     /// # Errors
-    /// The contradiction to the log so far. The table must not be used after that.
+    /// Returns a description if the record contradicts the WAL so far. The table must not be used afterwards.
     pub(crate) fn apply_record(&mut self, record: &Record, segment: SegmentNumber) -> Result<(), &'static str> {
         let shard = record.shard();
         if let Record::Create { replica, hard_state, boundary, .. } = record {
@@ -138,7 +141,7 @@ impl ShardTable {
         Ok(())
     }
 
-    /// Appends its encoding.
+    /// Encodes the shard table and appends it to `out`.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.rows.len() as u64);
         for (shard, row) in &self.rows {
@@ -159,10 +162,10 @@ impl ShardTable {
         }
     }
 
-    /// Reads what [`ShardTable::encode`] wrote.
+    /// Decodes a table written by [`ShardTable::encode`].
     ///
     /// # Errors
-    /// If the bytes are not a table.
+    /// Fails if the bytes are not a valid table.
     pub(crate) fn decode(payload: Bytes) -> Result<Self, CodecError> {
         let mut reader = Reader::new(payload);
         let mut table = Self::default();
@@ -199,7 +202,7 @@ impl Row {
             return Err("an entry that leaves a gap behind the shard's last");
         }
 
-        // Overwritten entries are no longer live, in whatever segment they are.
+        // Overwritten entries are no longer live, whichever segment they are in.
         while let Some((held, last)) = self.live_segments.pop_back() {
             point!(OverwroteAcrossSegments if last >= index && held < segment);
             if last < index {
@@ -207,7 +210,7 @@ impl Row {
                 break;
             }
 
-            // The segment stays held if it also has live entries below the overwritten ones.
+            // The segment is still needed if it also has live entries below the overwritten ones.
             let below = self.live_segments.back().map_or(self.boundary.index, |(_, last)| *last);
             if below.0 < index.0 - 1 {
                 self.live_segments.push_back((held, LogIndex(index.0 - 1)));
@@ -244,7 +247,7 @@ impl Row {
             return Err("a boundary above the shard's last entry");
         }
 
-        // The boundary means that a checkpoint at or above it is durable, so an install below it is complete.
+        // A truncation point implies a durable checkpoint at or above it, so a snapshot install below it is complete.
         if self.install.as_ref().is_some_and(|install| install.index < new.index) {
             self.install = None;
         }
@@ -257,7 +260,8 @@ impl Row {
         Ok(())
     }
 
-    /// Checks in debug builds that `held` keeps exactly the segments with live entries from being recycled.
+    /// Asserts that `live_segments` is consistent with the shard's log: it ends at the last entry and, in debug builds,
+    /// lists no segment that holds only truncated entries.
     fn assert_live_segments(&self) {
         assert!(
             self.live_segments.back().is_none_or(|(_, last)| *last == self.last),
