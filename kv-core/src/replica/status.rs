@@ -1,4 +1,5 @@
-//! Queries on a replica: those by which the node decides, and the status for operators, metrics and the simulator.
+//! Read-only accessors for a replica. The node uses them to make decisions, and to report status to operators, metrics
+//! and the simulator.
 
 use std::collections::BTreeSet;
 
@@ -17,85 +18,88 @@ use crate::{
     turn::{WriteClass, settings::Settings},
 };
 
-/// A replica's role in its group.
+/// A replica's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It leads.
+    /// The replica is the Raft leader.
     Leader,
-    /// It follows.
+    /// The replica is a follower.
     Follower,
-    /// It campaigns.
+    /// The replica is campaigning to become the leader.
     Candidate,
-    /// It asks whether a campaign would succeed.
+    /// The replica is running a pre-vote, to check whether it could win an election.
     PreCandidate,
 }
 
-/// One replica at the end of a turn.
+/// The status of one shard replica at the end of an event loop turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardStatus {
-    /// The shard.
+    /// The id of the shard that the replica belongs to.
     pub shard: ShardId,
-    /// The replica.
+    /// The replica's id in its Raft group.
     pub replica: ReplicaId,
-    /// Its role.
+    /// The replica's current Raft role.
     pub role: Role,
-    /// Its term.
+    /// The replica's current Raft term.
     pub term: Term,
-    /// The replica that got its vote in that term; 0 means none.
+    /// The replica that this replica voted for in the current term, or 0 if it has not voted.
     pub vote: ReplicaId,
-    /// The node of the leader, if it knows one.
+    /// The node that hosts the shard's leader, if known.
     pub leader: Option<NodeId>,
-    /// The highest index known to be committed.
+    /// The highest log index that the replica knows to be committed.
     pub commit: LogIndex,
-    /// The highest index that is on its own disk.
+    /// The highest log index that is durable on this replica's disk.
     pub persisted: LogIndex,
-    /// The last index applied to the state; the checkpoint's while the state is loaded.
+    /// The last log index applied to the state. While the state is loading, this is the checkpoint's index.
     pub applied: LogIndex,
-    /// The first index in its log.
+    /// The index of the first entry in the replica's Raft log.
     pub first_index: LogIndex,
-    /// The last index in its log.
+    /// The index of the last entry in the replica's Raft log.
     pub last_index: LogIndex,
-    /// The term of that index.
+    /// The term of the last entry in the replica's Raft log.
     pub last_term: Term,
-    /// Whether the state is proven, so that it applies and serves.
+    /// Whether the state is loaded and verified, so that the replica applies entries and serves requests.
     pub live: bool,
-    /// Whether it had a state and has lost it, so that it waits for that of a peer.
+    /// Whether the replica lost a state that it previously had, and is waiting to fetch one from a peer.
     pub has_lost_state: bool,
-    /// Whether it was taken out of service.
+    /// Whether the replica has been taken out of service.
     pub quarantined: bool,
-    /// Why it was; empty if it was not.
+    /// The reason why the replica was quarantined, or empty if it was not.
     pub quarantine_reason: String,
-    /// The arc that it owns; none in the meta shard, or while the state is loaded.
+    /// The arc (hash range) that the shard owns. `None` for the meta shard, and while the state is loading.
     pub arc: Option<Arc>,
-    /// The epoch of its arc; 0 while the state is loaded.
+    /// The epoch of the shard's arc (hash range), or 0 while the state is loading.
     pub epoch: Epoch,
-    /// The state's revision; 0 while it is loaded.
+    /// The state's current revision, or 0 while the state is loading.
     pub revision: Revision,
-    /// Bytes of entries kept in memory.
+    /// Size of the Raft log entries held in memory, in bytes.
     pub log_bytes: usize,
-    /// Bytes of changes in memory that no checkpoint has taken over.
+    /// Size in bytes of the memtables, which hold the changes that are not in a checkpoint yet.
     pub table_bytes: usize,
-    /// How many revisions a watch may be behind, and still get its changes from this replica.
+    /// The number of revisions that a watch can lag behind and still get its changes from this replica.
     pub history_revisions: u64,
-    /// Bytes of the users' entries in the newest checkpoint.
+    /// Size of the user data in the newest checkpoint, in bytes.
     pub data_bytes: u64,
-    /// The newest durable checkpoint.
+    /// The log index of the newest durable checkpoint.
     pub checkpoint: Option<LogIndex>,
-    /// The newest checkpoint with which a majority agrees: only such are given to others.
+    /// The log index of the newest checkpoint whose digest a quorum agrees on. Only confirmed checkpoints are sent to
+    /// other replicas.
     pub confirmed: Option<LogIndex>,
-    /// Whether replicas hold different states and no majority agrees on one: this replica answers no client.
+    /// Whether the replicas' states have diverged and no quorum agrees on any one of them. The replica does not serve
+    /// clients during such a dispute.
     pub disputed: bool,
-    /// The id of the backup whose restore keeps the shard closed; `None` if none does, or while the state is loaded.
+    /// The id of the backup that is being restored, which keeps the shard closed to clients. `None` if no restore is
+    /// running, and while the state is loading.
     pub restoring: Option<u64>,
-    /// The digest of the newest checkpoint that was made or proven here.
+    /// The digest of the newest checkpoint that this replica wrote or verified.
     pub digest: Option<Digest>,
-    /// Requests that wait for this replica.
+    /// Number of requests that are pending on this replica.
     pub waiting: usize,
-    /// At the leader, the other replicas of the group.
+    /// The status of the group's other replicas. Empty unless this replica is the leader.
     pub followers: Vec<FollowerStatus>,
 }
 
-/// Its place in its group.
+/// The replica's identity and its role in the Raft group.
 impl Replica {
     pub(crate) fn shard(&self) -> ShardId {
         self.consensus.shard()
@@ -105,17 +109,17 @@ impl Replica {
         self.consensus.id()
     }
 
-    /// The state, if it is live.
+    /// Returns the shard's state, or `None` unless it is loaded and verified.
     pub(crate) fn state(&self) -> Option<&ShardState> {
         self.machine.state()
     }
 
-    /// The size of the newest checkpoint.
+    /// Returns the shard's size, as of the newest checkpoint.
     pub(crate) fn size(&self) -> ShardSize {
         self.size
     }
 
-    /// Whether a caller waits for the outcome of its command.
+    /// Returns whether any client is waiting for the outcome of a queued or proposed command.
     pub(crate) fn has_pending_commands(&self) -> bool {
         self.requests.has_pending_commands()
     }
@@ -124,12 +128,12 @@ impl Replica {
         self.consensus.leads()
     }
 
-    /// The node of the leader, if the replica knows one.
+    /// Returns the node that hosts the shard's leader, if known.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.consensus.leader()
     }
 
-    /// Whether the replica leads, or has heard the leader lately.
+    /// Returns whether the replica is the leader, or has recently received a message from the leader.
     pub(crate) fn has_leader_contact(&self) -> bool {
         self.consensus.has_leader_contact()
     }
@@ -142,19 +146,20 @@ impl Replica {
         self.consensus.replica_on(node)
     }
 
-    /// Whether a node has, or may have, a replica of the group.
+    /// Returns whether `node` has, or may have, a replica in this Raft group.
     pub(crate) fn may_be_on(&self, node: NodeId, map: &CheckedMap) -> bool {
         self.consensus.may_be_on(node, map)
     }
 
-    /// Whether the replica was removed from its group for good.
+    /// Returns whether the replica was permanently removed from its Raft group.
     pub(crate) fn is_removed(&self, map: &CheckedMap) -> bool {
-        // Only this list proves it: a plan that drops the replica may be given up, and the group may still need its
-        // vote.
+        // Only this list is conclusive. A plan that drops the replica may still be abandoned, and the group may still
+        // need its vote.
         map.map().members.removed.contains_key(&self.id())
     }
 
-    /// The group's replicas, with the index at which it has them, if the meta shard must hear of them.
+    /// Returns the group's Raft configuration and the log index at which it applies, if the configuration still has to
+    /// be reported to the meta shard.
     pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
         self.consensus
             .unreported_configuration(map)
@@ -165,56 +170,57 @@ impl Replica {
         self.consensus.term()
     }
 
-    /// Whether an entry of this leader's own term is committed.
+    /// Returns whether this leader has committed an entry in its own term.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.consensus.has_committed_in_term()
     }
 
-    /// Whether the shard can be split as planned: its group is not being changed, and is on the nodes of the plan.
+    /// Returns whether the shard can be split as planned. No configuration change may be in progress, and the voters
+    /// must be on the nodes that the plan names.
     pub(crate) fn may_split(&self, split: &Split) -> bool {
         let configuration = self.consensus.configuration();
         let nodes =
             |places: &mut dyn Iterator<Item = ReplicaPlace>| places.map(|place| place.node).collect::<BTreeSet<_>>();
-        // The split child begins with the planned replicas as its voters, and each must come from a voter of this
-        // shard.
+        // The child shard starts with the planned replicas as its voters, and each of them must be created from a voter
+        // of this shard.
         !configuration.is_joint()
             && configuration.learners.is_empty()
             && self.state().is_some_and(|state| state.level() >= Level::MEMBERS)
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
     }
 
-    /// Whether this replica leads and may still find another that takes the leadership, or has to note the shard's
-    /// time.
+    /// Returns whether this leader still has work to do before the node stops: it may yet find a successor to transfer
+    /// leadership to, or it must record the shard's time in the log.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.consensus.needs_leader_transfer()
             || (self.requests.is_expiring() && expiry::must_log_time_before_stop(&self.consensus, &self.machine))
     }
 
-    /// Whether it has applied all that was committed when it came back, and all that was committed an election timeout
-    /// ago.
+    /// Returns whether the replica has caught up, meaning that it has applied everything that was committed when it
+    /// restarted, and everything that was committed one election timeout ago.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.state().is_some() && self.consensus.has_caught_up()
     }
 
-    /// Whether Readies wait for the log.
+    /// Returns whether any of raft's `Ready`s are waiting for a WAL sync.
     pub(crate) fn waits_for_log(&self) -> bool {
         self.consensus.waits_for_log()
     }
 
-    /// Whether the key index has all that the state had at this index.
+    /// Returns whether the key index contains all of the state's changes up to the log index `index`.
     pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
         self.machine.checkpoint_index() >= Some(index) && !self.machine.is_checkpoint_in_progress()
     }
 
-    /// The index of the newest checkpoint with which a majority agrees.
+    /// Returns the log index of the newest checkpoint whose digest a quorum agrees on.
     pub(crate) fn confirmed_index(&self) -> Option<LogIndex> {
         self.consensus.confirmed_checkpoint()
     }
 }
 
-/// Its status and its memory.
+/// Status reporting and memory usage.
 impl Replica {
-    /// The replica as it stands.
+    /// Returns the replica's current status.
     pub(crate) fn status(&self) -> ShardStatus {
         let consensus = &self.consensus;
         let store = consensus.log();
@@ -263,54 +269,57 @@ impl Replica {
         }
     }
 
-    /// An entry of the log as it stands in memory, for checks from outside.
+    /// Returns the entry at `index` in the in-memory Raft log, for use by external checks.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<crate::storage::log::record::LogEntry> {
         self.consensus.entry(index)
     }
 
-    /// Bytes of changes in memory that no checkpoint has taken over.
+    /// Returns the size in bytes of the memtables, which hold the changes that are not in a checkpoint yet.
     #[inline]
     pub(crate) fn table_bytes(&self) -> usize {
         self.machine.table_bytes()
     }
 
-    /// Whether a checkpoint is being written, so that the replica would skip a mark.
+    /// Returns whether a checkpoint is being written, in which case the replica would skip a checkpoint mark.
     pub(crate) fn is_writing_checkpoint(&self) -> bool {
         self.machine.is_checkpoint_in_progress()
     }
 
-    /// Whether a checkpoint is being written, or is not confirmed yet.
+    /// Returns whether a checkpoint is being written, or has been written but not yet confirmed by a quorum.
     pub(crate) fn is_checkpointing(&self) -> bool {
         self.machine.is_checkpoint_in_progress() || self.confirmed_index() < self.machine.checkpoint_index()
     }
 
-    /// Bytes of entries kept in memory.
+    /// Returns the size of the Raft log entries held in memory, in bytes.
     pub(crate) fn log_bytes(&self) -> usize {
         self.consensus.log().bytes()
     }
 
-    /// Bytes of the entries above the confirmed checkpoint. It takes a visit of each.
+    /// Returns the size in bytes of the log entries after the confirmed checkpoint. This iterates over the log's
+    /// entries.
     pub(crate) fn unconfirmed_bytes(&self) -> usize {
         let log = self.consensus.log();
         log.bytes() - self.consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed))
     }
 
-    /// The bytes that writes may still add to the log in memory, if few are left.
+    /// Returns how many more bytes writes of this class may add to the in-memory Raft log, or `None` if the budget is
+    /// not running low.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         self.machine.scarce_budget(class, settings)
     }
 
-    /// Whether the log has room for a bulk write of so many bytes, behind others that are not proposed yet.
+    /// Returns whether the Raft log has capacity for a bulk write of `bytes` bytes, in addition to `unproposed` bytes
+    /// of writes that have not been proposed yet.
     pub(crate) fn has_budget_for_bulk(&self, unproposed: usize, bytes: usize, settings: &Settings) -> bool {
         self.machine.has_budget_for_bulk(unproposed, bytes, &self.consensus, settings)
     }
 
-    /// Bytes of the changes that are kept for watches.
+    /// Returns the size in bytes of the change history that is kept for watches.
     pub(crate) fn history_bytes(&self) -> usize {
         self.machine.history.bytes()
     }
 
-    /// Whether acknowledged async writes are not committed yet.
+    /// Returns whether any async write has been acknowledged but not yet committed.
     pub(crate) fn has_uncommitted_async(&self) -> bool {
         self.requests.has_uncommitted_async()
     }

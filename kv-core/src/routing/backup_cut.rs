@@ -1,10 +1,12 @@
-//! The caller's side of a [cut](crate::model::backup): which steps to send, and what their answers mean.
+//! The client side of a backup [cut](crate::model::backup). Decides which steps to send, and interprets the responses.
 //!
-//! A cut goes in *rounds*. The caller sends all [`Cut::calls`] at once, and brings all results to [`Cut::advance`]. After an
-//! error it sends [`Cut::releases`], and goes on with [`Cut::next_attempt`], a fresh map and a new id.
+//! A cut proceeds in *rounds*. The caller sends all [`Cut::calls`] concurrently, and passes all results to
+//! [`Cut::advance`]. After an error, it sends [`Cut::releases`] and retries with [`Cut::next_attempt`], using a fresh
+//! shard map and a new id.
 //!
-//! `Prepare` and `Offer` wait for checkpoints, which a node writes one after the other. These two stages therefore take as
-//! many rounds as they need, as long as further replicas answer. Each round renews the shards that have answered already.
+//! `Prepare` and `Offer` wait for checkpoints, which a node writes sequentially. These two stages therefore run for as
+//! many rounds as necessary, as long as more replicas keep completing them. Each round renews the cut on the shards
+//! that have already completed the stage.
 
 use std::collections::BTreeMap;
 
@@ -18,39 +20,42 @@ use crate::model::{
     types::{NodeId, ShardId},
 };
 
-/// A hold spans two round trips to the leaders and two commits. It is allowed twice that.
+/// Time limit for a cut's write hold, as a multiple of the measured round-trip time. A hold spans two round trips to
+/// the leaders and two commits, and is allowed twice that.
 const ROUND_TRIPS_IN_A_HOLD: u64 = 8;
 
-/// A step for one replica.
+/// A request to one replica to perform a step of a backup cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// The replica's node.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// Its shard.
+    /// The shard that the replica belongs to.
     pub shard: ShardId,
-    /// The step.
+    /// The step that the replica should perform.
     pub step: BackupStep,
 }
 
-/// A shard's part of a cut.
+/// One shard's part of a backup cut.
 #[derive(Clone, Debug, Default)]
 pub struct ShardCut {
-    /// Its state at the mark.
+    /// The shard's applied state at the cut's checkpoint mark.
     pub state: AppliedState,
-    /// The replicas that keep files of that state, the leader first; at least one.
+    /// The replicas that hold the checkpoint files for `state`, starting with the leader. A complete cut has at least
+    /// one.
     pub offers: Vec<(NodeId, OfferedFiles)>,
-    /// The nodes of its replicas. Once `Prepare` is answered, the leader is the first.
+    /// The nodes that host the shard's replicas. Once `Prepare` has succeeded, the leader comes first.
     nodes: Vec<NodeId>,
-    /// Whether a replica has done the step of this stage.
+    /// Whether any of the shard's replicas has completed the current stage's step.
     is_answered: bool,
-    /// The nodes that were still working on the step in the last round.
+    /// The nodes that reported in the last round that they were still working on the step.
     pending: Vec<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// A `Renew` to each leader takes the way of the next three steps, and so measures it.
+    /// Measures the round-trip time to the leaders with a `Renew`, which takes the same network path as the next three
+    /// steps.
     Measure,
     Hold,
     Mark,
@@ -59,23 +64,23 @@ enum Stage {
     Complete,
 }
 
-/// One attempt at a cut.
+/// The client-side state of one attempt to take a consistent cut across all shards for a backup.
 #[derive(Debug)]
 pub struct Cut {
     stage: Stage,
     shards: BTreeMap<ShardId, ShardCut>,
     is_first_round: bool,
-    /// The longest hold that the leaders are asked for.
+    /// Maximum time for which the leaders are requested to hold back writes, in microseconds.
     hold_micros: u64,
-    /// The time that the rounds from `Hold` to `Prove` have taken.
+    /// Total duration of the rounds from `Hold` to `Prove`, during which writes are held back, in microseconds.
     held_micros: u64,
-    /// The time since a replica has last done a step.
+    /// Time since any replica last completed a step, in microseconds.
     stalled_micros: u64,
     stall_timeout_micros: u64,
 }
 
 impl Cut {
-    /// A cut of all shards of a map. It fails when no replica has done a step for `stall_timeout_micros`.
+    /// Creates a cut of all shards in `map`. The cut fails if no replica completes a step for `stall_timeout_micros`.
     #[must_use]
     pub fn new(map: &ShardMap, stall_timeout_micros: u64) -> Self {
         let shards = map.shards.iter().map(|row| (row.shard, ShardCut { nodes: row.nodes(), ..ShardCut::default() }));
@@ -90,33 +95,33 @@ impl Cut {
         }
     }
 
-    /// The next attempt after this one has failed.
+    /// Returns a new attempt to follow this failed one, with a longer write hold if the hold expired.
     #[must_use]
     pub fn next_attempt(&self, map: &ShardMap) -> Self {
-        // A round trip tells nothing about slow commits, but a hold that has run out does.
+        // The measured round-trip time doesn't reveal slow commits, but an expired hold does.
         let needed_micros = if self.may_hold_longer() { 2 * self.held_micros } else { self.hold_micros };
         Self { hold_micros: needed_micros.min(HOLD_MICROS_MAX), ..Self::new(map, self.stall_timeout_micros) }
     }
 
-    /// Whether this attempt has outlasted its hold, and the next one gets a longer one.
+    /// Returns whether this attempt exceeded its write hold, and the next attempt will get a longer one.
     #[must_use]
     pub fn may_hold_longer(&self) -> bool {
         self.held_micros >= self.hold_micros && self.hold_micros < HOLD_MICROS_MAX
     }
 
-    /// No leader has held writes back for longer in this attempt.
+    /// Returns an upper bound on how long any leader held back writes during this attempt, in microseconds.
     #[must_use]
     pub fn held_micros(&self) -> u64 {
         self.held_micros.min(HOLD_MICROS_MAX)
     }
 
-    /// The parts, once the cut is complete.
+    /// Returns each shard's part of the cut, or `None` if the cut is not complete yet.
     #[must_use]
     pub fn complete(&self) -> Option<&BTreeMap<ShardId, ShardCut>> {
         (self.stage == Stage::Complete).then_some(&self.shards)
     }
 
-    /// The steps of the next round; none if the cut is complete.
+    /// Returns the calls to send in the next round. Empty once the cut is complete.
     #[must_use]
     pub fn calls(&self) -> Vec<Call> {
         let mut calls = Vec::new();
@@ -144,17 +149,20 @@ impl Cut {
         }
     }
 
-    /// The time after which a call of the next round counts as unanswered. Its result is then a `Timeout`.
+    /// Returns the timeout for the next round's calls, in microseconds. The caller reports a call that exceeds it as a
+    /// `Timeout` error.
     #[must_use]
     pub fn wait_micros(&self) -> u64 {
         match self.stage {
-            // The first round also goes to followers. A silent one must not keep all leaders from their checkpoints for long.
+            // The first round also goes to followers. An unresponsive follower must not keep checkpoints paused on all
+            // leaders for long.
             Stage::Prepare if self.is_first_round => PREPARE_ANSWER_MICROS + 3_000_000,
             _ => OFFER_ANSWER_MICROS + 5_000_000,
         }
     }
 
-    /// The steps that free all that the nodes hold for this cut. They do so by themselves after a while.
+    /// Returns the calls that release everything the nodes hold for this cut. Without them, the nodes release it
+    /// automatically after a timeout.
     #[must_use]
     pub fn releases(&self) -> Vec<Call> {
         let calls = self.shards.iter().flat_map(|(&shard, part)| {
@@ -163,10 +171,10 @@ impl Cut {
         calls.collect()
     }
 
-    /// Takes the results of [`Self::calls`], in any order, and the time that the round has taken.
+    /// Advances the cut, given the results of [`Self::calls`] in any order and the duration of the round.
     ///
     /// # Errors
-    /// If the cut has failed.
+    /// Fails if this attempt at the cut can't succeed.
     pub fn advance(
         &mut self,
         results: Vec<(Call, Result<BackupAnswer, Error>)>,
@@ -179,8 +187,8 @@ impl Cut {
         self.is_first_round = false;
         self.stalled_micros = if has_progressed { 0 } else { self.stalled_micros + round_micros };
 
-        // The stage repeats until every shard has answered. The patience counts from the last progress of any shard,
-        // because a node writes its checkpoints one after the other.
+        // Repeat the stage until every shard has completed it. The timeout is measured from the last progress of any
+        // shard, because a node writes its checkpoints sequentially.
         if let Some((shard, _)) = self.shards.iter().find(|(_, part)| !part.is_answered) {
             if self.stalled_micros < self.stall_timeout_micros {
                 return Ok(());
@@ -190,14 +198,15 @@ impl Cut {
                 format!("shard {shard} is waiting for a checkpoint, and the nodes have finished none for {seconds} s");
             return Err(Error::not_applied(ErrorKind::NoQuorum, what));
         }
-        // One offer is enough. But a slower replica may be the one whose files the store has already.
+        // One offer per shard is enough, but a slower replica may be the one whose files are already in the backup
+        // store.
         let has_stragglers = self.shards.values().any(|part| !part.pending.is_empty());
         if self.stage == Stage::Offer && has_stragglers && has_progressed {
             return Ok(());
         }
 
-        // The leaders report their own arcs. A gap means that a shard has split off a child that this cut does not
-        // include.
+        // The leaders report their own arcs. A gap means that a shard has split, and the child shard is not part of
+        // this cut.
         if !cover_the_ring(self.shards.values().filter_map(|part| part.state.arc)) {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a shard is being split"));
         }
@@ -208,11 +217,11 @@ impl Cut {
         Ok(())
     }
 
-    /// Gives each shard its results. Returns whether any replica has done the step of this stage.
+    /// Passes each result to its shard. Returns whether any replica completed the current stage's step.
     fn take(&mut self, results: Vec<(Call, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
         for (call, result) in results {
-            // A renewal that has failed shows in the next step of its shard.
+            // Ignore renewal results. A failed renewal surfaces in the shard's next step.
             if call.step != BackupStep::Renew || self.stage == Stage::Measure {
                 by_shard.entry(call.shard).or_default().push((call.node, result));
             }
@@ -251,10 +260,10 @@ impl Cut {
 }
 
 impl ShardCut {
-    /// Takes the results of a round, and returns whether a replica has done its step.
+    /// Processes the shard's results from one round, and returns whether any replica completed its step.
     ///
     /// # Errors
-    /// The error that says most, if no replica has done the step or is working on it.
+    /// Returns the most informative error if no replica has completed the step or is still working on it.
     fn take(&mut self, stage: Stage, results: Vec<(NodeId, Result<BackupAnswer, Error>)>) -> Result<bool, Error> {
         let mut has_progressed = false;
         let mut is_leader_late = false;
@@ -264,12 +273,13 @@ impl ShardCut {
         for (node, result) in results {
             let is_late = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Timeout);
             match (stage, result) {
-                // A deposed leader may accept `Prepare` too.
+                // A deposed leader may also accept `Prepare`, so prefer the highest term.
                 (Stage::Prepare | Stage::Mark, Ok(BackupAnswer::Applied(state))) if state.term >= self.state.term => {
                     self.state = state;
                     self.nodes.sort_by_key(|other| *other != node);
                 }
-                // Any answer measures the way. A node of release 0.1.2 refuses the renewal.
+                // Any response, even an error, measures the round-trip time. Nodes running release 0.1.2 reject the
+                // renewal.
                 (Stage::Measure, _) if !is_late => {}
                 (Stage::Hold | Stage::Confirm, Ok(BackupAnswer::Done)) => {}
                 (Stage::Offer, Ok(BackupAnswer::Offered(files))) => self.offers.push((node, files)),
@@ -278,7 +288,7 @@ impl ShardCut {
                     continue;
                 }
                 (_, other) => {
-                    // Before `Prepare` is answered, any replica may be the leader.
+                    // Until `Prepare` has succeeded, any replica may be the leader.
                     is_leader_late |= is_late && (stage == Stage::Prepare || self.nodes.first() == Some(&node));
                     errors.extend(other.err());
                     continue;
@@ -289,13 +299,14 @@ impl ShardCut {
         self.is_answered |= has_progressed;
         self.offers.sort_by_key(|(node, _)| self.nodes.iter().position(|other| other == node));
 
-        // Only `Prepare` and `Offer` may take another round, so only they get over a leader's timeout.
+        // Only `Prepare` and `Offer` can be repeated, so only they can recover from a leader's timeout.
         let may_repeat = matches!(stage, Stage::Prepare | Stage::Offer);
         if self.is_answered || !self.pending.is_empty() || (may_repeat && is_leader_late) {
             return Ok(has_progressed);
         }
 
-        // `Invalid` says most. `NotLeader` says least, because every follower answers `Prepare` with it.
+        // `Invalid` is the most informative error. `NotLeader` is the least, because every follower responds to
+        // `Prepare` with it.
         let rank = |error: &Error| (error.kind() != ErrorKind::Invalid, error.kind() == ErrorKind::NotLeader);
         Err(errors.into_iter().min_by_key(rank).unwrap_or_else(|| Error::not_applied(ErrorKind::NoQuorum, "no answer")))
     }

@@ -1,7 +1,7 @@
-//! The caller's side of a request: which node to send it to and when to retry, the merge of scans, watches, and
-//! the cut of a backup.
+//! Client-side request logic: choosing a node and retrying, merging scans, following watches, and coordinating backup
+//! cuts.
 //!
-//! kv-client and the server's gateway drive these state machines, and so do the simulator's clients.
+//! These state machines are driven by kv-client, the server's gateway and the simulator's clients.
 
 pub(crate) mod backup_cut;
 pub mod parallel;

@@ -1,18 +1,20 @@
-//! Scans: pages of single shards, and their merge into one order.
+//! Scans: pages from individual shards, and how they are merged into one sorted result.
 //!
-//! Keys are hashed, so every shard has a part of a range. A [`ScanMerger`] asks each for its share of a page and a quarter
-//! more, and keeps the rest for the next page. It does no IO: kv-client, the server and the simulator drive it.
+//! Keys are distributed by hash, so every shard holds part of a range. A [`ScanMerger`] requests from each shard its
+//! share of a page plus 25%, and buffers the surplus for the next page. It does no IO, and is driven by kv-client, the
+//! server and the simulator.
 //!
-//! An entry above a shard's share is left out of its page, which tells its key and its size. Such entries are fetched
-//! in the order of their keys, a few at a time. So the memory of a scan does not grow with the shards times the size of
-//! a value.
+//! An entry that is larger than a shard's share is omitted from the shard's page, which only reports its key and size.
+//! These large entries are fetched in key order, a few at a time, so that a scan's memory doesn't grow with the number
+//! of shards times the value size.
 //!
-//! Invariant: the arcs in the answers decide which positions are covered, never the map. If an answer covers less than
-//! was asked for, the shard was split, and the rest of the arc is asked for from the same key on.
+//! Invariant: the arcs in the responses, and never the shard map, determine which hash ring positions are covered. If a
+//! response covers less than was requested, the shard has split, and the rest of the arc is requested starting from the
+//! same key.
 //!
-//! Invariant: a key is given out only when no shard can have an earlier one left.
+//! Invariant: a key is only returned once no shard can still have an earlier one.
 //!
-//! Invariant: a shard keeps nothing between two pages. The cursor is a key.
+//! Invariant: a shard keeps no state between pages. The cursor is a key.
 
 use std::{
     cmp::Ordering,
@@ -29,115 +31,122 @@ use crate::model::{
     types::{Entry, Key},
 };
 
-/// Most entries of a page.
+/// Maximum number of entries in a page of scan results.
 pub const PAGE_ENTRIES_MAX: usize = 1_000;
-/// Most bytes of keys and values of a merged page with several entries. A shard's page ends with the entry that reaches
-/// them.
+/// Maximum total size in bytes of the keys and values in a merged scan page, unless the page has only one entry. A
+/// single shard's page ends with the entry that reaches this size.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// A shard is asked for at least so many entries and bytes, however many shards there are. Only a scan that may give
-/// out few more entries asks for fewer.
+/// Minimum number of entries and bytes to request from each shard, regardless of the number of shards. Only a scan that
+/// is close to its limit requests fewer entries.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
-/// Entries of the first page of a scan that may have many pages. Its first entry waits for all of them.
+/// Number of entries in the first page of a scan that may have many pages. The page is kept small because the first
+/// result is only returned once all of it has arrived.
 const FIRST_PAGE_ENTRIES: usize = 128;
 
-/// Most bytes of entries above their shard's share that a scan fetches before it needs them.
+/// Maximum number of bytes of large entries (those above a shard's share of a page) that a scan prefetches before they
+/// are needed.
 const PREFETCH_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
 
-/// The arguments of a scan.
+/// The parameters of a range scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// The keys.
+    /// The range of keys to scan.
     pub range: KeyRange,
-    /// Whether the highest key comes first.
+    /// Whether to return keys in descending order.
     pub reverse: bool,
-    /// Whether values are left out.
+    /// Whether to return only keys, without their values.
     pub keys_only: bool,
 }
 
-/// A request for the first keys of a range in one shard.
+/// A request to one shard for the next page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRequest {
-    /// The part of the scan that is left.
+    /// The remaining part of the scan.
     pub scan: Scan,
-    /// Only keys at these positions. The request goes to the shard that holds the first.
+    /// The hash ring positions to scan. The request is sent to the shard that owns the first of them.
     pub arc: Arc,
-    /// Most entries: 1 to [`PAGE_ENTRIES_MAX`].
+    /// Maximum number of entries to return, from 1 to [`PAGE_ENTRIES_MAX`].
     pub count_max: usize,
-    /// The page ends with the entry that reaches so many bytes: 1 to [`PAGE_BYTES_MAX`].
+    /// The page ends with the entry that brings its size to this many bytes, from 1 to [`PAGE_BYTES_MAX`].
     pub bytes_max: usize,
-    /// The page ends before an entry of more bytes. An older node gives that entry all the same.
+    /// If set, the page ends before any entry larger than this many bytes. Nodes running an older release return the
+    /// entry anyway.
     pub entry_bytes_max: Option<usize>,
-    /// Asks for totals instead of entries, in ascending order. Of the limits only `bytes_max` applies, to the bytes that are
-    /// read. An older node gives entries all the same.
+    /// If set, requests totals with this grouping instead of entries, in ascending key order. The only limit that
+    /// applies is `bytes_max`, which then limits the bytes read. Nodes running an older release return entries anyway.
     pub totals: Option<Grouping>,
 }
 
-/// The first keys of a range in one shard. It may have no entries although more follow.
+/// One shard's response to a scan request. A page can be empty even if more entries follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The positions that it covers: the beginning of the arc that was asked for.
+    /// The hash ring positions that the page covers. This is the requested arc, or its first part if the shard has
+    /// split.
     pub arc: Arc,
-    /// The entries, in the order of the scan.
+    /// The entries found, in scan order.
     pub entries: Vec<Found>,
-    /// If more may follow: the next `from` of the range, or its next `to` in reverse.
+    /// The cursor for the next page, if more entries may follow. It is the range's next `from` bound, or its next `to`
+    /// bound in a reverse scan.
     pub next: Option<Bytes>,
-    /// The bytes of the next entry, if the page ends because that is too long.
+    /// The size in bytes of the next entry, if the page ended because that entry is too large.
     pub left_out: Option<usize>,
-    /// Instead of entries, if they were asked for: the totals of each prefix.
+    /// The totals for each key prefix, if totals were requested instead of entries.
     pub groups: Vec<(Bytes, Totals)>,
 }
 
-/// An entry that a scan has found.
+/// A key and its entry, as returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The key.
+    /// The key that the scan found.
     pub key: Key,
-    /// The entry. Its value is empty if only keys were asked for.
+    /// The key's value and revision. The value is empty in a keys-only scan.
     pub entry: Entry,
-    /// Milliseconds until the key is due, rounded up; `None` if it lives for ever.
+    /// The key's remaining time to live in milliseconds, rounded up, or `None` if it never expires.
     pub ttl_millis: Option<u64>,
 }
 
 impl Found {
-    /// Bytes of its key and its value.
+    /// Returns the combined size of the key and value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.as_bytes().len() + self.entry.value.as_bytes().len()
     }
 }
 
-/// A scan over all shards. Until it [is done](Self::is_done), the caller sends all [requests](Self::requests), gives
-/// each answer to [`Self::take`], and gets the [next page](Self::next_page). A request that fails ends the scan.
+/// A state machine that scans all shards and merges their pages in key order. Until the scan [is done](Self::is_done),
+/// the caller sends all [requests](Self::requests), passes each response to [`Self::take`], and then collects the [next
+/// page](Self::next_page). A failed request aborts the scan.
 ///
-/// It holds at most 3.5 pages or 14 KiB for each shard, plus the long entries: the next one, and 2 MiB that are fetched
-/// ahead.
+/// The merger buffers at most 3.5 pages in total, or 14 KiB per shard if that is more. In addition it holds large
+/// entries: the next one, and up to 2 MiB that are prefetched.
 #[derive(Debug)]
 pub struct ScanMerger {
     reverse: bool,
     keys_only: bool,
-    /// Entries that may still be given out.
+    /// Number of entries that the scan may still return before it reaches its limit.
     left: u64,
-    /// Entries that the shards are asked for together.
+    /// Target number of entries for the next page, which is divided among the shards.
     page_entries: usize,
     prefetch_bytes: usize,
-    /// Ascending by arc.
+    /// The scan's progress in each hash ring arc, sorted by arc.
     parts: Vec<Part>,
 }
 
-/// The keys of one arc.
+/// A scan's cursor and buffered entries for one arc of the hash ring.
 #[derive(Debug)]
 struct Part {
     arc: Arc,
-    /// The keys that were not asked for yet.
+    /// The key range that still has to be fetched, or `None` if the arc is exhausted.
     rest: Option<KeyRange>,
     found: VecDeque<Found>,
     bytes: usize,
-    /// The bytes of the first entry of `rest`, if a page has left it out; else 0.
+    /// The size in bytes of the first entry in `rest` if the last page omitted it as too large, and 0 otherwise.
     left_out: usize,
 }
 
 impl ScanMerger {
-    /// A scan of at most `limit` entries. The map only says into which arcs the first requests are cut.
+    /// Creates a scan that returns at most `limit` entries. `map` only determines how the initial requests are divided
+    /// into hash ring arcs.
     #[must_use]
     pub fn new(scan: Scan, limit: Option<u64>, map: &ShardMap) -> Self {
         let Scan { range, reverse, keys_only } = scan;
@@ -148,7 +157,7 @@ impl ScanMerger {
         Self { reverse, keys_only, left, page_entries, prefetch_bytes: PREFETCH_BYTES_MAX, parts }
     }
 
-    /// Reads only the keys at these positions. It must come before the first request.
+    /// Restricts the scan to keys whose hash ring position is in `arc`. Must be called before the first request.
     #[must_use]
     pub fn within(mut self, arc: Arc) -> Self {
         self.parts.retain_mut(|part| {
@@ -158,33 +167,35 @@ impl ScanMerger {
         self
     }
 
-    /// Fetches at most so many bytes of long entries before it needs them.
+    /// Sets the maximum number of bytes of large entries to prefetch. Values above the default of 2 MiB are capped.
     #[must_use]
     pub fn with_prefetch_bytes(self, bytes: usize) -> Self {
         Self { prefetch_bytes: bytes.min(PREFETCH_BYTES_MAX), ..self }
     }
 
-    /// Whether all entries were given out.
+    /// Returns whether the scan has returned all of its entries.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.left == 0 || self.parts.iter().all(|part| part.rest.is_none() && part.found.is_empty())
     }
 
-    /// The requests to send before the next page, each to the shard that holds the first position of its arc.
+    /// Returns the requests to send before the next page. Each must go to the shard that owns the first position of its
+    /// arc.
     #[must_use]
     pub fn requests(&self) -> Vec<PageRequest> {
         let open = self.parts.iter().filter(|part| part.rest.is_some()).count().max(1);
         let left = usize::try_from(self.left).unwrap_or(usize::MAX).max(1);
 
-        // Shards read what they are asked for. Twice an even share of the limit and a few more seldom need a second round.
+        // Shards read everything that is requested, so keep requests small. Twice an even share of the limit, plus a
+        // few entries, rarely needs a second round.
         let count_min = SHARE_MIN.0.min((left.saturating_mul(2) / open).saturating_add(4));
         let count = (self.page_entries.min(left) / open).max(count_min).min(left);
         let bytes = (PAGE_BYTES_MAX / open).max(SHARE_MIN.1);
         let count_max = (count + count / 4).min(PAGE_ENTRIES_MAX).min(left);
         let bytes_max = bytes + bytes / 4;
 
-        // A part that still holds its share is not asked, which bounds the memory. Parts whose next entry exceeds a
-        // share must wait for their turn.
+        // Skip parts that still have their share buffered, which bounds memory use. Parts whose next entry is larger
+        // than a share are fetched a few at a time.
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
         let (long, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
@@ -199,13 +210,14 @@ impl ScanMerger {
         usual.into_iter().chain(self.due(long, bytes_max).into_iter().take(left)).map(request).collect()
     }
 
-    /// Those of the parts with a long next entry that are asked now: the first ones in the order of the scan.
+    /// Selects which of the parts whose next entry is large should be fetched now. These are the first ones in scan
+    /// order, within the prefetch budget.
     fn due<'a>(&self, mut long: Vec<(&'a Part, &'a KeyRange)>, share_bytes: usize) -> Vec<(&'a Part, &'a KeyRange)> {
         long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
         let Some((_, first)) = long.first() else { return long };
 
-        // The scan is stuck if the first long entry is the next key, and nothing before it is left to give out. Then
-        // that entry is fetched even if it exceeds the budget.
+        // The scan can't make progress if the first large entry is the next key and everything before it has been
+        // returned. In that case, fetch the entry even if it exceeds the budget.
         let complete = self.complete();
         let held = || self.parts.iter().flat_map(|part| &part.found);
         let is_next = if self.reverse {
@@ -215,7 +227,8 @@ impl ScanMerger {
         };
         let is_needed = is_next && !held().any(|found| complete.contains(found.key.as_bytes()));
 
-        // All others are fetched ahead only while they fit beside the long entries that the scan already holds.
+        // Prefetch the others only while they fit in the budget together with the large entries that are already
+        // buffered.
         let mut bytes: usize = held().map(Found::bytes).filter(|bytes| *bytes > share_bytes).sum();
         let fitting = long.iter().take_while(|(part, _)| {
             bytes += part.left_out;
@@ -225,10 +238,10 @@ impl ScanMerger {
         long
     }
 
-    /// Takes the answer to one of the requests.
+    /// Processes a shard's response to one of the scan's requests.
     ///
     /// # Errors
-    /// `Internal` if the page can't be the answer to any.
+    /// Returns `Internal` if the page is not a valid response to any request.
     pub fn take(&mut self, page: Page) -> Result<(), Error> {
         let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not match the scan");
         let at =
@@ -242,8 +255,8 @@ impl ScanMerger {
             true => asked.clone().and(KeyRange { from: Bytes::new(), to: Some(next) }),
         });
 
-        // A page must advance the scan, or report a longer next entry than was known. Otherwise the same request would
-        // repeat for ever.
+        // A page must either advance the scan or report a larger next entry than was known. Otherwise the same request
+        // would repeat forever.
         let left_out = page.left_out.unwrap_or(0);
         if rest.as_ref() == Some(&asked) && left_out <= part.left_out {
             return Err(unexpected_answer());
@@ -251,12 +264,13 @@ impl ScanMerger {
 
         part.left_out = left_out;
         self.page_entries = PAGE_ENTRIES_MAX;
-        // A page without entries may still have a rest: deleted keys use up its budget.
+        // Even an empty page may have more to follow, because deleted keys use up its budget.
         part.rest = rest.filter(|rest| !rest.is_empty());
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
         part.found.extend(page.entries);
 
-        // The shard has split, and answered for the first part of the arc only. The rest must be asked again.
+        // The shard has split, and its response only covers the first part of the arc. The rest must be requested
+        // again.
         if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc) {
             point!(ScanMetASplit);
             self.parts.insert(at + 1, Part::new(other, asked));
@@ -268,7 +282,7 @@ impl ScanMerger {
         Ok(())
     }
 
-    /// The keys among which no shard can have one left.
+    /// Returns the key range that has been fully fetched, in which no shard can have any more keys.
     fn complete(&self) -> KeyRange {
         let reverse = self.reverse;
         let rests = self.parts.iter().filter_map(|part| part.rest.as_ref());
@@ -279,13 +293,13 @@ impl ScanMerger {
         })
     }
 
-    /// The next entries. There may be none although the scan is not done.
+    /// Returns the next entries in scan order. The result can be empty even if the scan is not done.
     #[must_use]
     pub fn next_page(&mut self) -> Vec<Found> {
         let reverse = self.reverse;
         let complete = self.complete();
 
-        // A key outside `complete` must wait, because a shard may still have an earlier one.
+        // A key outside `complete` can't be returned yet, because a shard may still have an earlier one.
         let head_of = |at: usize, part: &mut Part| {
             part.found.front().filter(|found| complete.contains(found.key.as_bytes()))?;
             Some(Head { found: part.found.pop_front()?, at, reverse })
@@ -293,7 +307,7 @@ impl ScanMerger {
         let mut heads: BinaryHeap<Head> =
             self.parts.iter_mut().enumerate().filter_map(|(at, part)| head_of(at, part)).collect();
 
-        // The first entry is taken whatever its size, or an entry above the bound would never be given out.
+        // Always take the first entry, whatever its size. Otherwise an entry above the limit would never be returned.
         let mut page = Vec::new();
         let mut bytes = 0;
         while page.len() < PAGE_ENTRIES_MAX
@@ -308,7 +322,7 @@ impl ScanMerger {
             heads.extend(head_of(at, &mut self.parts[at]));
         }
 
-        // Heads that the page did not take go back to their parts, which still count their bytes.
+        // Return the unused heads to their parts, whose byte counts still include them.
         for head in heads {
             self.parts[head.at].found.push_front(head.found);
         }
@@ -327,7 +341,8 @@ impl Part {
     }
 }
 
-/// The first entry of a part. The greatest head is the one that a scan gives first.
+/// The first buffered entry of one part of a scan, as an element of the merge heap. The greatest head comes first in
+/// scan order.
 #[derive(PartialEq, Eq)]
 struct Head {
     found: Found,
@@ -362,7 +377,7 @@ mod tests {
         },
     };
 
-    /// The page that a shard makes of these entries, which are in the order of the scan.
+    /// Returns the page that a shard holding the entries `all` would return for `request`. `all` must be in scan order.
     fn page(all: &[Found], request: &PageRequest) -> Page {
         let is_asked = |key: &[u8]| request.scan.range.contains(key) && request.arc.contains(position(key));
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };

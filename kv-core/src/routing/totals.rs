@@ -1,4 +1,4 @@
-//! Counts: the totals of a range of keys, which shards compute page by page.
+//! Aggregate totals over a range of keys, which shards compute page by page for counts.
 
 use std::collections::BTreeMap;
 
@@ -6,35 +6,36 @@ use bytes::Bytes;
 
 use crate::model::{command::counter, error::Error};
 
-/// Most bytes of the separator of a [`Grouping`].
+/// Maximum length in bytes of a [`Grouping`]'s separator.
 pub const SEPARATOR_BYTES_MAX: usize = 16;
-/// Bytes for which a group counts beside its prefix, where memory is bounded.
+/// The overhead in bytes that each group of a count is charged against memory limits, in addition to its prefix.
 pub const GROUP_BYTES: usize = 128;
 
-/// The number and size of some keys, and the sum and bounds of the counters among them.
+/// Aggregate statistics for a set of keys: their number and size, and the sum, minimum and maximum of the values that
+/// are counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Totals {
-    /// The number of keys.
+    /// The number of keys counted.
     pub keys: u64,
-    /// The bytes of the keys.
+    /// The total size of the keys, in bytes.
     pub key_bytes: u64,
-    /// The bytes of their values.
+    /// The total size of the values, in bytes.
     pub value_bytes: u64,
-    /// The number of values that are counters: the shortest decimal text of an `i64`.
+    /// The number of values that are counters, meaning an `i64` in canonical (shortest) decimal form.
     pub counters: u64,
-    /// The sum of the counters.
+    /// The sum of all counter values.
     pub sum: i128,
-    /// The least counter.
+    /// The smallest counter value, or `None` if there are no counters.
     pub min: Option<i64>,
-    /// The greatest counter.
+    /// The largest counter value, or `None` if there are no counters.
     pub max: Option<i64>,
 }
 
 impl Totals {
-    /// Adds the totals of other keys.
+    /// Adds `other`, the totals for a different set of keys, to these totals.
     pub fn merge(&mut self, other: &Self) {
-        // True totals never overflow, but these may come from the network.
+        // Real totals never overflow, but these may have come from the network.
         self.keys = self.keys.saturating_add(other.keys);
         self.key_bytes = self.key_bytes.saturating_add(other.key_bytes);
         self.value_bytes = self.value_bytes.saturating_add(other.value_bytes);
@@ -58,20 +59,21 @@ impl Totals {
     }
 }
 
-/// The rule that gives each key a prefix, under which it is counted. By default that is empty for all keys.
+/// A rule that maps each key to the prefix under which it is counted. The default maps all keys to the empty prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grouping {
-    /// The prefix has the first so many bytes of the key.
+    /// Number of leading bytes of the key that are always part of the group's prefix.
     pub prefix_bytes: usize,
-    /// If this follows anywhere behind them, the prefix ends with its first occurrence. Empty means none.
+    /// If this separator occurs after the first `prefix_bytes` bytes of a key, the group's prefix extends through its
+    /// first occurrence. Empty means no separator.
     pub separator: Bytes,
 }
 
 impl Grouping {
-    /// A grouping with a copy of the separator.
+    /// Creates a grouping, copying the separator.
     ///
     /// # Errors
-    /// `Invalid` if the separator is too long.
+    /// Returns `Invalid` if the separator is longer than `SEPARATOR_BYTES_MAX`.
     pub fn new(prefix_bytes: usize, separator: &[u8]) -> Result<Self, Error> {
         if separator.len() > SEPARATOR_BYTES_MAX {
             let bytes = separator.len();
@@ -89,11 +91,12 @@ impl Grouping {
     }
 }
 
-/// Adds the entries of one page up, group by group.
+/// Accumulates per-group totals over the entries of one page.
 #[derive(Debug)]
 pub(crate) struct Tally<'a> {
     grouping: &'a Grouping,
-    /// The group of the last key, unless it has no keys. Keys come in order, so most need no search for their group.
+    /// The prefix and running totals of the most recent key's group, initially empty. Keys arrive in order, so most of
+    /// them need no map lookup.
     current: (Bytes, Totals),
     earlier: BTreeMap<Bytes, Totals>,
 }
@@ -112,9 +115,9 @@ impl<'a> Tally<'a> {
         self.current.1.count(key, value);
     }
 
-    /// The groups that have keys, ascending.
+    /// Returns the totals of each non-empty group, sorted by prefix.
     pub(crate) fn finish(mut self) -> Vec<(Bytes, Totals)> {
-        // Only the beginning of another group stores the current one.
+        // The current group is only stored when another one begins, so flush it.
         self.begin(b"");
         self.earlier.into_iter().collect()
     }

@@ -1,4 +1,4 @@
-//! Errors for requests that this replica can't serve, with the advice where to go instead.
+//! Errors for requests that this replica can't serve, with hints about where and when to retry.
 
 use std::borrow::Cow;
 
@@ -18,19 +18,21 @@ use crate::{
     turn::Context,
 };
 
-/// How long a client should wait before it retries at a shard without a leader, in milliseconds.
+/// How long a client should wait before retrying a shard that has no leader, in milliseconds.
 pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
-/// A client retries after so many milliseconds if the cause ends with one of the shard's next commits.
+/// How long a client should wait before retrying if the shard's next few commits will resolve the error, in
+/// milliseconds.
 pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
-/// The same if the nodes have to agree on a new level first.
+/// How long a client should wait before retrying if the cluster must first agree on a new feature level, in
+/// milliseconds.
 const LEVEL_RETRY_MS: u64 = 200;
 
-/// The shard's row and leader, which a refusal carries for the client's map.
+/// Returns the shard's row in the shard map and its leader. Errors include both as routing hints for the client.
 pub(super) fn hint(consensus: &Consensus, cx: &Context<'_>) -> (Option<ShardRow>, Option<NodeId>) {
     (cx.map.row(consensus.shard()).cloned(), consensus.leader())
 }
 
-/// Another replica leads, or none.
+/// Returns the error for a request that needs the leader, when another replica is the leader or there is none.
 pub(super) fn not_leading(consensus: &Consensus, cx: &Context<'_>) -> Error {
     let (row, leader) = hint(consensus, cx);
     let shard = consensus.shard();
@@ -42,7 +44,7 @@ pub(super) fn not_leading(consensus: &Consensus, cx: &Context<'_>) -> Error {
     error.with(|detail| (detail.row, detail.leader) = (row, leader))
 }
 
-/// The replica has no state to serve from, or one that is not to be shown.
+/// Returns the error for a request that can't be served because the replica's state is unavailable or disputed.
 pub(super) fn not_serving(machine: &Machine) -> Error {
     let (kind, message) = match machine.phase() {
         _ if machine.is_disputed() => (
@@ -61,7 +63,7 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
     Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }
 
-/// Checks that the replica leads, with a state that it may show.
+/// Checks that the replica is the leader, and that its state is live and not disputed.
 #[inline]
 pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
     let leads = consensus.leads();
@@ -75,7 +77,8 @@ pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Conte
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
-/// Whether the shard takes commands of a level, and its leader knows the time if they need it.
+/// Checks that the shard has reached feature level `level`. If `needs_time` is set, also checks that the leader knows
+/// the shard's current time.
 pub(super) fn check_extended(
     machine: &Machine,
     level: Level,
@@ -96,11 +99,12 @@ pub(super) fn check_extended(
     Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
-/// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its
-/// replicas change, of which the state knows nothing: then only the key decides.
+/// Checks `key` and `epoch` against the arc (hash range) and epoch in the replicated state. From the feature level that
+/// allows membership changes, only the key is checked, because the epoch in the shard map then also increases when
+/// replicas move, which the state doesn't track.
 ///
 /// # Errors
-/// If the client's map is old.
+/// Fails if the client's shard map is stale.
 pub(super) fn check_row(
     state: &ShardState,
     epoch: Option<Epoch>,
@@ -121,7 +125,8 @@ pub(super) fn check_row(
     Err(with_redirect(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
 }
 
-/// Adds to a refusal where a position may be found. The map may not name yet the shard that it belongs to.
+/// Adds a routing hint for the hash ring `position` to `error`. The hint may name a split's child shard that is not in
+/// the shard map yet.
 pub(super) fn with_redirect(
     error: Error,
     state: &ShardState,

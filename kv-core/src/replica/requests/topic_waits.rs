@@ -1,11 +1,11 @@
-//! Consumers and subscribers that wait at the leader for messages.
+//! Long polls by topic consumers and subscribers, which wait for messages on the shard's leader.
 //!
-//! The leader looks at a partition again when it has applied a command or an expiry in it, and when a delivery becomes due. It wakes
-//! consumers in the order of their arrival, and only as many as there are messages. A woken consumer may have ended. So
-//! if no claim follows for a whole tick, the leader wakes them all.
+//! The leader rechecks a partition after applying a command or expiry that affects it, and when a delivery becomes due.
+//! It wakes consumers in arrival order, and only as many as there are messages for. A woken consumer may have exited,
+//! so if no claim arrives for a whole tick, the leader wakes all of them.
 //!
-//! A subscriber gets a short [`Tail`] in its answer. That needs no round of reads: applied messages are committed, and
-//! the answer does not say that there are no later ones.
+//! A subscriber's response can include a small [`Tail`] of messages. This needs no ReadIndex round, because applied
+//! messages are committed, and the response doesn't claim that there are no later ones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,30 +31,32 @@ use crate::{
     },
 };
 
-/// Misses after which waits end without a look. A look reads the head, the extra record and a group.
+/// Number of consecutive cache misses after which topic waiters are woken without checking for messages. A check reads
+/// three records: the partition's head, its extra record and a consumer group.
 const MISSES_MAX: u8 = 3 * KEY_MISSES_MAX;
 
-/// Most bytes of all copies of one tail. A larger crowd reads for itself, at the pace of its connections.
+/// Maximum total size in bytes of the copies of a partition's tail that are sent to waiting subscribers. Above this,
+/// the subscribers are only woken, and read the messages themselves at the pace of their connections.
 const FAN_OUT_BYTES_MAX: usize = 1024 * 1024;
 
-/// The waits at one replica.
+/// The topic consumers and subscribers that are waiting for messages on one replica.
 #[derive(Debug, Default)]
 pub(super) struct TopicWaits {
-    /// By the id of the topic and the awaited messages.
+    /// The wait queues of each partition, keyed by topic id and by the messages being waited for.
     queues: BTreeMap<Partition, BTreeMap<(u64, Awaited), WaitQueue>>,
-    /// The partitions to look at.
+    /// The partitions that need to be rechecked for available messages.
     changed: BTreeSet<Partition>,
     fetching: BTreeMap<FetchNumber, Partition>,
     count: usize,
 }
 
-/// The waits for the same messages.
+/// The consumers or subscribers that are waiting for the same messages, in arrival order.
 #[derive(Debug, Default)]
 struct WaitQueue {
     waiters: VecDeque<Waiter>,
-    /// The number of messages that woken consumers are about to claim.
+    /// Number of messages that already-woken consumers are expected to claim.
     expected_claims: u64,
-    /// Ticks for which some were promised, and no claim has come.
+    /// Number of ticks for which claims have been expected but none has arrived.
     unclaimed_ticks: u8,
     next_due: Option<LogTime>,
     fetch: Option<FetchNumber>,
@@ -66,12 +68,13 @@ struct Waiter {
     request: RequestId,
     count: u32,
     last_hash: Option<u64>,
-    /// By the steady clock.
+    /// When the wait times out, on the node's steady clock.
     until: Time,
 }
 
 impl TopicWaits {
-    /// Checks that this replica takes a wait. Waits have a bound of their own, so that they keep no write out.
+    /// Checks that this replica can accept a wait for topic messages. Waits have their own limit, so that they can't
+    /// crowd out writes.
     pub(super) fn check(
         &self,
         wait: &Wait,
@@ -102,15 +105,15 @@ impl TopicWaits {
         self.count += 1;
     }
 
-    /// Notes the partitions of the commands that were just applied.
+    /// Marks the partitions affected by newly applied commands for a recheck.
     #[inline(never)]
     pub(super) fn record_applied(&mut self, commands: &[Command]) {
-        // A split may have given any of the partitions to the child.
+        // A split may have moved any of the partitions to the child shard.
         if commands.iter().any(|command| matches!(command, Command::Split(_))) {
             self.changed.extend(self.queues.keys().cloned());
         }
 
-        // A timer that fires appends a message, or brings a retry back.
+        // An expired timer appends a delayed message, or makes a retry available.
         let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
         let expired = due.filter_map(|(_, key)| Some(Partition::of_key(key.as_bytes())?.0));
         self.changed.extend(expired.filter(|partition| self.queues.contains_key(partition)));
@@ -121,19 +124,19 @@ impl TopicWaits {
             if let TopicAction::Claim { group, count, .. } = &command.action
                 && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
             {
-                // A woken consumer has made its claim, so those messages are promised no more.
+                // A woken consumer made its claim, so those messages are no longer reserved for it.
                 line.expected_claims = line.expected_claims.saturating_sub((*count).into());
                 line.unclaimed_ticks = 0;
             }
         }
     }
 
-    /// Takes the end of a fetch, and returns whether it was one of its own.
+    /// Handles a completed disk fetch. Returns whether the fetch was for a topic wait.
     pub(super) fn fetched(&mut self, number: FetchNumber) -> bool {
         self.fetching.remove(&number).map(|partition| self.changed.insert(partition)).is_some()
     }
 
-    /// Ends the waits whose time is over.
+    /// Responds to the waits that have timed out, and marks the partitions that need a recheck. Called on every tick.
     pub(super) fn tick(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         let now = machine.time(cx);
         for (partition, lines) in &mut self.queues {
@@ -148,8 +151,8 @@ impl TopicWaits {
                 line.unclaimed_ticks =
                     if line.expected_claims > 0 { line.unclaimed_ticks.saturating_add(1) } else { 0 };
 
-                // The partition needs another look if woken consumers have not claimed, if the last look has missed, or
-                // if a delivery has become due. No command announces any of these.
+                // Recheck the partition if woken consumers haven't claimed their messages, the last check missed the
+                // cache, or a delivery has become due. No command triggers a recheck in these cases.
                 if line.unclaimed_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
                     self.changed.insert(partition.clone());
                 }
@@ -159,16 +162,16 @@ impl TopicWaits {
         self.queues.retain(|_, lines| !lines.is_empty());
     }
 
-    /// Takes out all waits.
+    /// Removes all waits and returns their request ids.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
         let lines = std::mem::take(self).queues.into_values().flat_map(BTreeMap::into_values);
         lines.flat_map(|line| line.waiters).map(|waiter| waiter.request)
     }
 
-    /// Ends the waits for which there are messages.
+    /// Responds to the waits for which messages are available.
     ///
     /// # Errors
-    /// If the key index fails. The waits go on with the state that is loaded then.
+    /// Fails if the key index fails. The waits continue after the state is reloaded.
     #[inline(never)]
     pub(super) fn answer(
         &mut self,
@@ -179,7 +182,7 @@ impl TopicWaits {
         let Some(state) = machine.state() else { return Ok(()) };
         let moment = Moment { time: machine.time(cx), ..state.header().moment() };
 
-        // A partition leaves the set only after its look, so that a failure of the key index loses no wake-up.
+        // Only remove a partition from the set after checking it, so that a key index failure doesn't lose a wakeup.
         while let Some(partition) = self.changed.first() {
             let lines = self.queues.get_mut(partition).into_iter().flatten();
             for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
@@ -194,7 +197,7 @@ impl TopicWaits {
                     Ok(availability) => {
                         line.next_due = availability.next_due;
                         line.misses = 0;
-                        // After a split the callers go on at the child, so all of them are woken.
+                        // If a split moved the partition, wake all waiters so that they retry on the child shard.
                         let ready = if state.owns(partition.head()) { availability.ready } else { u64::MAX };
                         if let Awaited::Offset(from) = *awaited
                             && ready > 0
@@ -205,8 +208,8 @@ impl TopicWaits {
                         }
                         self.count -= line.wake(ready, cx);
                     }
-                    // The answer is only a hint, so no turn waits for the disk because of it. The callers look for
-                    // themselves.
+                    // The response is only a hint, so don't block the event loop on the disk for it. Wake the clients
+                    // and let them check for themselves.
                     Err(_) if line.misses >= MISSES_MAX => {
                         line.misses = 0;
                         self.count -= line.wake(u64::MAX, cx);
@@ -227,7 +230,8 @@ impl TopicWaits {
     }
 }
 
-/// The tail of a partition, unless a get of one of its keys would be refused, or wait for a lock or the disk.
+/// Reads a partition's messages starting at offset `from`. Returns `None` if a get of any of their keys would be
+/// rejected, or would have to wait for a lock or the disk.
 fn tail_if_available(
     partition: &Partition,
     topic_id: u64,
@@ -254,7 +258,8 @@ fn tail_if_available(
 }
 
 impl WaitQueue {
-    /// Answers the subscribers that take this tail, and returns their number.
+    /// Sends `tail` to the subscribers whose last message it directly follows, and returns the number of subscribers
+    /// served.
     fn deliver(&mut self, tail: &Tail, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
         let copy_bytes = tail.bytes + size_of_val(tail.messages.as_slice());
@@ -273,17 +278,19 @@ impl WaitQueue {
         before - self.waiters.len()
     }
 
-    /// Wakes waiters for so many messages, and returns their number.
+    /// Wakes enough waiters to claim `ready` messages, and returns the number of waiters woken.
     fn wake(&mut self, ready: u64, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
-        // Consumers that were woken and have not claimed may be gone. Their messages must not stay promised to them.
+        // Consumers that were woken but haven't claimed may have exited. Their messages must not stay reserved for
+        // them.
         let wakes_all = ready == u64::MAX || (ready > 0 && self.unclaimed_ticks > 1);
         if self.unclaimed_ticks > 1 {
             self.expected_claims = 0;
             self.unclaimed_ticks = 0;
         }
 
-        // Messages that are promised wake nobody else, or all consumers would race for each message.
+        // Don't wake other consumers for messages that are already reserved, or all consumers would race for each
+        // message.
         while (wakes_all || self.expected_claims < ready)
             && let Some(waiter) = self.waiters.pop_front()
         {

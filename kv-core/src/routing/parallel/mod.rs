@@ -1,7 +1,7 @@
-//! Reads of a range that need no order between shards: partitions for parallel scans, and counts.
+//! Range reads that need no ordering across shards: partitions for parallel scans, and counts.
 //!
-//! Invariant: both name positions on the ring, never shards. A key's position does not change, so no split or move takes
-//! a key out of its partition, or into a second one.
+//! Invariant: both refer to positions on the hash ring, never to shards. A key's position never changes, so a split or
+//! move can't remove a key from its partition or add it to a second one.
 
 #[cfg(test)]
 mod tests;
@@ -23,29 +23,32 @@ use crate::model::{
     types::Position,
 };
 
-/// The first byte of an encoded partition.
+/// The format version, which is the first byte of an encoded scan partition.
 const FORMAT: u8 = 1;
-/// Most bytes of the groups of a count, with [`GROUP_BYTES`] for each beside its prefix. Beyond them the count fails.
+/// Maximum memory in bytes for the groups of a count, beyond which the count fails. Each group is charged the length of
+/// its prefix plus [`GROUP_BYTES`].
 const GROUPS_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The keys of a range whose positions lie in an arc.
+/// One partition of a parallel scan: the keys in a range whose hash ring positions lie in an arc.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
-    /// The keys.
+    /// The range of keys to scan.
     pub range: KeyRange,
-    /// The positions.
+    /// The hash ring positions that the partition covers.
     pub arc: Arc,
 }
 
 impl Partition {
-    /// One partition for each shard of the map that may have keys of the range. They cover it whatever the map says.
+    /// Returns one partition for each shard in `map` that may hold keys in `range`. Together they cover the whole
+    /// range, even if the map is stale.
     #[must_use]
     pub fn all(range: &KeyRange, map: &ShardMap) -> Vec<Self> {
         let arcs = if range.is_empty() { Vec::new() } else { range.arcs(map) };
         arcs.into_iter().map(|arc| Self { range: range.clone(), arc }).collect()
     }
 
-    /// Its bytes, with a checksum: a changed bound would silently leave keys out.
+    /// Encodes the partition as bytes. The encoding includes a checksum, because a corrupted bound would silently omit
+    /// keys.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];
@@ -58,10 +61,10 @@ impl Partition {
         out
     }
 
-    /// Reads the result of [`Self::encode`].
+    /// Decodes a partition produced by [`Self::encode`].
     ///
     /// # Errors
-    /// `Invalid` if the bytes are no partition.
+    /// Returns `Invalid` if the bytes are not a valid partition.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         let body = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum);
         let body = body.and_then(|(body, _)| body.strip_prefix(&[FORMAT]));
@@ -82,8 +85,9 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_le_bytes()
 }
 
-/// A count over all shards, without IO. The caller sends each [request](Self::next_request), any number at once, and gives
-/// its answer to [`Self::take`]. The count is done when no request is left or under way.
+/// A state machine that counts keys across all shards, without doing any IO. The caller sends each
+/// [request](Self::next_request), with any concurrency, and passes the response to [`Self::take`]. The count is
+/// complete when no requests are left to send or in flight.
 #[derive(Debug)]
 pub struct Count {
     grouping: Grouping,
@@ -94,16 +98,17 @@ pub struct Count {
 }
 
 impl Count {
-    /// A count of a range. The map only says into which arcs the first requests are cut.
+    /// Creates a count of the keys in `range`. `map` only determines how the initial requests are divided into hash
+    /// ring arcs.
     #[must_use]
     pub fn new(range: &KeyRange, grouping: Grouping, map: &ShardMap) -> Self {
         Self { grouping, unsent: Partition::all(range, map).into(), groups: BTreeMap::new(), groups_bytes: 0, keys: 0 }
     }
 
-    /// A request that was not given out yet.
+    /// Returns the next request to send, or `None` if there is none right now.
     pub fn next_request(&mut self) -> Option<PageRequest> {
         let Partition { range, arc } = self.unsent.pop_front()?;
-        // An older node ignores `totals` and sends entries. So the request also asks for their values.
+        // An older node ignores `totals` and returns entries, so the request must include their values.
         Some(PageRequest {
             scan: Scan { range, reverse: false, keys_only: false },
             arc,
@@ -114,14 +119,15 @@ impl Count {
         })
     }
 
-    /// Takes the answer to a request, with totals or with entries.
+    /// Processes the response to the request `asked`. The page may contain either totals or entries.
     ///
     /// # Errors
-    /// `Internal` if the page can't be the answer; `Invalid` if there are too many groups.
+    /// Returns `Internal` if the page is not a valid response to the request, and `Invalid` if there are too many
+    /// groups.
     pub fn take(&mut self, asked: PageRequest, page: Page) -> Result<(), Error> {
         let range = asked.scan.range;
 
-        // A page that does not advance would make the count ask the same again for ever.
+        // A page that makes no progress would make the count repeat the same request forever.
         if !asked.arc.begins_with(page.arc) || page.next.as_ref().is_some_and(|next| *next <= range.from) {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's page does not match the count"));
         }
@@ -129,10 +135,10 @@ impl Count {
         let Page { arc: covered, entries, groups, next, .. } = page;
         let rest = next.map(|from| KeyRange { from, to: range.to.clone() }).filter(|rest| !rest.is_empty());
         self.unsent.extend(rest.map(|range| Partition { range, arc: covered }));
-        // After a split the page covers only a part of the arc. The other part goes on where this page began.
+        // After a split, the page only covers part of the arc. Request the rest from the key where this page started.
         self.unsent.extend(asked.arc.behind(covered).map(|arc| Partition { range, arc }));
 
-        // An older node has sent entries instead of totals. They are added up here.
+        // An older node returns entries instead of totals, so add them up here.
         let mut tally = Tally::new(&self.grouping);
         entries.iter().for_each(|found| tally.count(found.key.as_bytes(), found.entry.value.as_bytes()));
         for (prefix, totals) in groups.into_iter().chain(tally.finish()) {
@@ -154,13 +160,13 @@ impl Count {
         Ok(())
     }
 
-    /// The number of keys so far.
+    /// Returns the number of keys counted so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
     }
 
-    /// The totals of each group that has keys.
+    /// Returns the totals of each non-empty group, keyed by prefix.
     #[must_use]
     pub fn finish(self) -> BTreeMap<Bytes, Totals> {
         self.groups

@@ -1,4 +1,4 @@
-//! Partitions and counts against shards that split between any two pages.
+//! Tests of scan partitions and counts against fake shards that can split between any two pages.
 
 use std::collections::BTreeSet;
 
@@ -19,9 +19,10 @@ use crate::{
 #[derive(Clone, Debug)]
 struct Shards {
     counters: BTreeMap<String, i64>,
-    /// The last position of each shard.
+    /// The last hash ring position of each shard.
     ends: BTreeSet<u64>,
-    /// For each page: a split before it, and whether an older node answers.
+    /// For each page request, the position of a split that happens just before it (if any), and whether a node running
+    /// an older release responds.
     events: Vec<(Option<u64>, bool)>,
 }
 

@@ -1,13 +1,13 @@
-//! Routing without IO: where to send an operation, and what to do when it fails.
+//! Request routing without IO: where to send an operation, and what to do when it fails.
 //!
-//! A [`Router`] has the client's knowledge of the cluster: the map, the last known leader of each shard, and the nodes
-//! that are down. All of it are hints. A wrong one costs a round trip, but never leads to a wrong answer, because each
-//! shard checks itself which keys it holds. An [`Attempt`] decides the steps of one operation: send, wait or give up,
-//! until it is answered or its deadline passes. A [`Window`] numbers the writes of a session. Servers use a [`Relay`]
-//! to route calls of clients without a map.
+//! A [`Router`] holds the client's view of the cluster: the shard map, the last known leader of each shard, and which
+//! nodes are down. All of these are only hints. A wrong hint costs a round trip, but never causes a wrong result,
+//! because each shard checks whether it owns a key. An [`Attempt`] decides whether one operation should be sent, back
+//! off or give up, until it gets a response or its deadline passes. A [`Window`] assigns sequence numbers to a
+//! session's writes. Servers use a [`Relay`] to route calls from clients that have no shard map.
 //!
-//! Time and randomness are arguments of each call. The caller provides the connections, the timer of the deadline, and
-//! the refresh of the map ([`Router::map_wanted`], [`Router::has_conflicting_map`]).
+//! Time and randomness are passed as arguments to each call. The caller is responsible for connections, deadline timers
+//! and refreshing the shard map ([`Router::map_wanted`], [`Router::has_conflicting_map`]).
 
 use std::collections::BTreeMap;
 
@@ -35,17 +35,17 @@ pub use remedy::Remedy;
 pub use restore::MISMATCH_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};
 
-/// First time for which a failed node is skipped, in microseconds. It doubles with each further failure.
+/// Initial backoff during which a failed node is skipped, in microseconds. It doubles with each consecutive failure.
 pub const NODE_BACKOFF_MICROS_MIN: u64 = 50_000;
-/// Longest time for which a failed node is skipped, in microseconds.
+/// Maximum backoff during which a failed node is skipped, in microseconds.
 pub const NODE_PAUSE_MICROS_MAX: u64 = 1_000_000;
 
-/// The shard that an operation is for.
+/// Identifies the shard that an operation is addressed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// The shard whose arc holds this position.
+    /// The shard that owns this hash ring position.
     Position(Position),
-    /// This shard.
+    /// The shard with this id.
     Shard(ShardId),
 }
 
@@ -55,86 +55,88 @@ impl From<&Key> for Destination {
     }
 }
 
-/// The first choice for an operation.
+/// The shard and node that an operation should be sent to first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The shard.
+    /// The shard that the operation is addressed to.
     pub shard: ShardId,
-    /// The epoch of the shard's row, which goes with the request.
+    /// The epoch of the shard's row in the shard map, to be sent with the request.
     pub epoch: Epoch,
-    /// The last known leader of the shard; if there is none, its preferred leader.
+    /// The shard's last known leader, or its preferred leader if no leader is known.
     pub node: NodeId,
 }
 
-/// The known state of the cluster.
+/// A client's view of the cluster, used to route operations: the shard map, the known leaders and the health of each
+/// node.
 #[derive(Clone, Debug, Default)]
 pub struct Router {
     map: Option<CheckedMap>,
     map_wanted: bool,
-    /// The last known leader of each shard, in the order of the map's rows.
+    /// The last known leader of each shard, in the same order as the shard map's rows.
     leaders: Vec<(ShardId, Option<NodeId>)>,
     routes: routes::Routes,
-    /// At most one entry for a node of the map.
+    /// The recent responses and failures of each node. Only contains nodes that are in the shard map.
     health: BTreeMap<NodeId, Health>,
-    /// At most one entry for a node of the map.
+    /// The adaptive throttling state of each node. Only contains nodes that are in the shard map.
     throttles: BTreeMap<NodeId, throttle::Throttle>,
-    /// The client's zone, if it has named one.
+    /// The client's zone, if one is configured.
     zone: Option<String>,
-    /// At most one entry for a node of the map.
+    /// For each node in the client's zone that recently failed a read, the time until which reads try it last. Only
+    /// contains nodes that are in the shard map.
     avoided_until: BTreeMap<NodeId, Time>,
     restore_detector: restore::RestoreDetector,
     restores: u64,
-    /// The fingerprint of the map that the last restore has replaced.
+    /// The fingerprint of the shard map that was discarded when the last cluster restore was detected.
     dropped_fingerprint: Option<u64>,
 }
 
-/// The recent behaviour of a node.
+/// A node's recent responses and failures, which determine whether operations skip it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Health {
     answered_at: Time,
-    /// The time at which the first operation was sent that has not been answered in time, if nothing has come from the
-    /// node since.
+    /// When the earliest operation that timed out was sent, provided that the node has sent nothing since.
     silent_since: Option<Time>,
     failures: u32,
     backoff_until: Time,
 }
 
 impl Router {
-    /// A router that has no map yet, and wants one.
+    /// Creates a router without a shard map. [`Router::map_wanted`] returns true until it gets one.
     #[must_use]
     pub fn new() -> Self {
         Self { map_wanted: true, ..Self::default() }
     }
 
-    /// The map, once there is one.
+    /// Returns the shard map, or `None` if the router doesn't have one yet.
     #[must_use]
     pub fn map(&self) -> Option<&ShardMap> {
         self.map.as_ref().map(CheckedMap::map)
     }
 
-    /// The same with its index by position.
+    /// Returns the validated shard map with its index by hash ring position, or `None` if the router doesn't have a map
+    /// yet.
     #[must_use]
     pub fn checked_map(&self) -> Option<&CheckedMap> {
         self.map.as_ref()
     }
 
-    /// The map's version; 0 before there is one.
+    /// Returns the shard map's version, or 0 if the router doesn't have a map yet.
     #[must_use]
     pub fn map_version(&self) -> MapVersion {
         self.map().map(|map| map.version).unwrap_or_default()
     }
 
-    /// Whether the map is missing or known to be stale. Then the caller should fetch one from any node. Stays `true`
-    /// until [`Router::update_map`].
+    /// Returns whether the shard map is missing or known to be stale, in which case the caller should fetch one from
+    /// any node. Stays `true` until [`Router::update_map`] is called.
     #[must_use]
     pub fn map_wanted(&self) -> bool {
         self.map_wanted
     }
 
-    /// Takes a map from a node, if it is newer. Returns whether it was taken.
+    /// Replaces the router's shard map with `map` if that is newer. Returns whether it was replaced.
     ///
     /// # Errors
-    /// If the map is invalid. Nothing is changed then.
+    /// Fails if the map is invalid, and leaves the router unchanged.
     pub fn update_map(&mut self, map: &ShardMap) -> Result<bool, MapError> {
         let taken = match &mut self.map {
             Some(own) => own.take_map(map)?,
@@ -144,8 +146,8 @@ impl Router {
             }
         };
 
-        // A map that is not newer clears `map_wanted` too. If the router's map is still stale, the next refusal sets it
-        // again.
+        // Clear `map_wanted` even if the map was not newer. If the router's map is still stale, the next rejected
+        // request sets it again.
         self.map_wanted = false;
         if taken {
             self.restore_detector = restore::RestoreDetector::of(map);
@@ -159,15 +161,16 @@ impl Router {
         Ok(taken)
     }
 
-    /// Takes the whole map that a node has answered with: if it is newer, or if the answers so far show a restore. Then
-    /// [`Router::restores`] grows. Returns whether the map was taken.
+    /// Handles a full shard map received from `node`. Adopts the map if it is newer, or if the responses so far show
+    /// that the cluster was restored from a copy, in which case [`Router::restores`] increases. Returns whether the map
+    /// was adopted.
     ///
     /// # Errors
-    /// If the map is invalid. It is not taken then.
+    /// Fails if the map is invalid, and does not adopt it.
     pub fn handle_map_response(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
         let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.update_map(map) };
         if map.version > own.version {
-            // A node that joined after the copy was made may still run, with the map that was dropped.
+            // A node that joined after the copy was made may still be running, and serving the discarded map.
             let is_left_over = own.node(node).is_none() && self.dropped_fingerprint == Some(restore::fingerprint(map));
             return if is_left_over { Ok(false) } else { self.update_map(map) };
         }
@@ -177,8 +180,7 @@ impl Router {
             return Ok(false);
         }
 
-        // The cluster was restored, so the known leaders and the health of the nodes are void too. The router begins
-        // anew.
+        // The cluster was restored, so the known leaders and node health are also obsolete. Reset the router.
         let mut restored = Self {
             restores: self.restores + 1,
             dropped_fingerprint: Some(self.restore_detector.own),
@@ -190,24 +192,26 @@ impl Router {
         Ok(true)
     }
 
-    /// Whether a node has lately told a map that is neither the router's nor newer. Then the caller should keep asking
-    /// all nodes for whole maps.
+    /// Returns whether a node recently reported a shard map that differs from the router's without being newer. If so,
+    /// the caller should keep fetching full maps from all nodes.
     #[must_use]
     pub fn has_conflicting_map(&self, now: Time) -> bool {
         self.restore_detector.has_recent_mismatch(now)
     }
 
-    /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
-    /// because its number may be another client's: see [`Attempt::session_dropped`].
+    /// Returns how many times the router has discarded its shard map after detecting a cluster restore. A session must
+    /// not be used if this count has increased since it was opened, because its id may now belong to another client.
+    /// See [`Attempt::session_dropped`].
     #[must_use]
     pub fn restores(&self) -> u64 {
         self.restores
     }
 
-    /// Takes changes of the map from a node, if they are newer. Returns whether they were taken.
+    /// Applies an incremental shard map update from a node, if it is newer than the router's map. Returns whether it
+    /// was applied.
     ///
     /// # Errors
-    /// If they don't apply to the known map. Then the caller must fetch a whole map.
+    /// Fails if the changes don't apply to the router's map. The caller must then fetch a full map.
     pub fn apply_changes(&mut self, changes: &MapChanges) -> Result<bool, MapError> {
         if self.map.is_some() && changes.changed.version <= self.map_version() {
             self.map_wanted = false;
@@ -217,7 +221,8 @@ impl Router {
         self.update_map(&map.ok_or(MapError("its changes are those of another map"))?)
     }
 
-    /// Puts the known leaders into the order of the map's rows, and forgets those that the map does not have.
+    /// Reorders the known leaders to match the shard map's rows, drops those whose shard or node is no longer in the
+    /// map, and rebuilds the routing table.
     fn align_leaders(&mut self) {
         let Some(map) = &self.map else { return };
         let unknown = map.map().shards.iter().map(|row| (row.shard, None)).collect();
@@ -229,7 +234,7 @@ impl Router {
         self.routes = routes::Routes::new(map, |shard| self.leader(shard));
     }
 
-    /// The first choice for a key; `None` without a map.
+    /// Returns the shard and node to try first for `key`, or `None` if the router has no shard map.
     #[must_use]
     pub fn route(&self, key: &Key) -> Option<Target> {
         self.first_choice(ring::position(key.as_bytes()))
@@ -250,21 +255,22 @@ impl Router {
         target
     }
 
-    /// The node's address for clients; empty if it has not announced one, `None` if the node is unknown.
+    /// Returns the node's client address, or `None` if the node is unknown. The address is empty if the node has not
+    /// announced one.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<&str> {
         Some(&self.map.as_ref()?.node(node)?.client_address)
     }
 
-    /// Records that the node is up: a connection to it was made, or a message has come from it, even if its caller has
-    /// stopped waiting.
+    /// Records that a node is up, because a connection to it succeeded or a message arrived from it. This includes late
+    /// responses that no caller is waiting for any more.
     pub fn node_answered(&mut self, node: NodeId, now: Time) {
         self.health.insert(node, Health { answered_at: now, ..Health::default() });
     }
 
-    /// Records that a connection to the node failed or broke. The node is then skipped for a while.
+    /// Records that a connection to a node failed or broke. The node is then skipped for a backoff period.
     ///
-    /// Many operations may report the same failure. Further reports change nothing while the node is skipped.
+    /// Many operations may report the same failure, so additional reports during the backoff have no effect.
     pub fn node_failed(&mut self, node: NodeId, now: Time, random: u64) {
         let health = self.health.entry(node).or_default();
         if now < health.backoff_until {
@@ -275,13 +281,14 @@ impl Router {
         health.backoff_until = now.plus_micros(jittered(micros, random));
     }
 
-    /// Records that an operation, sent to the node at `sent_at`, was not answered in time. Returns whether the node is
-    /// now considered down.
+    /// Records that an operation sent to `node` at `sent_at` timed out. Returns whether the node is now considered
+    /// down.
     ///
-    /// That time may have been a short deadline of the caller. So the node is considered down only if no message at all
-    /// has come from it for [`RESPONSE_TIMEOUT_MICROS_MIN`] since the first unanswered operation, of any caller.
+    /// The timeout may have been caused by the caller's short deadline. The node is therefore only considered down if
+    /// it has sent no message at all for [`RESPONSE_TIMEOUT_MICROS_MIN`], measured from the first unanswered operation
+    /// of any caller.
     fn record_timeout(&mut self, node: NodeId, sent_at: Time, now: Time, random: u64) -> bool {
-        // The node has sent something since, so it is up, and only this operation was slow.
+        // The node has sent something since then, so it is up and only this operation was slow.
         if self.answered_since(node, sent_at) {
             return false;
         }
@@ -291,7 +298,8 @@ impl Router {
         let since = health.silent_since.map_or(asked_at, |since| since.min(asked_at));
         health.silent_since = Some(since);
         if now.micros_since(since) < RESPONSE_TIMEOUT_MICROS_MIN {
-            // If this was the trial of a node that had failed, it has shown nothing. The next operation may try again.
+            // If this operation was the trial request to a failed node, it was inconclusive. Let the next operation try
+            // again.
             health.backoff_until = health.backoff_until.min(now);
             return false;
         }
@@ -299,12 +307,13 @@ impl Router {
         true
     }
 
-    /// Records whether a node accepted an operation, or refused it as overloaded.
+    /// Records whether a node accepted an operation or rejected it as overloaded, for adaptive throttling.
     fn record_admission(&mut self, node: NodeId, overloaded: bool, now: Time) {
         self.throttles.entry(node).or_default().answered(overloaded, now);
     }
 
-    /// Whether an operation must be held back, because the node refuses too many.
+    /// Returns whether an operation should be throttled on the client, because `node` has been rejecting too many as
+    /// overloaded.
     fn should_throttle(&mut self, node: NodeId, now: Time, random: u64) -> bool {
         let is_throttled = self.throttles.get_mut(&node).is_some_and(|throttle| throttle.should_throttle(now, random));
         point!(OperationHeldBack if is_throttled);
@@ -328,7 +337,7 @@ impl Router {
         if let Some(index) = self.map.as_ref().and_then(|map| map.node(node).and(map.row_index(shard))) {
             self.set_leader(index, Some(node));
         } else {
-            // The map lacks the node or the shard, so the sender of the hint knows a newer one.
+            // The node or the shard is not in the map, so the sender of the hint has a newer map.
             self.map_wanted = true;
         }
     }
@@ -341,7 +350,7 @@ impl Router {
         }
     }
 
-    /// Takes the replica after this node for the shard's leader, unless a leader is known.
+    /// Guesses that the shard's leader is the replica listed after `node`, unless a leader is already known.
     fn guess_leader_after(&mut self, shard: ShardId, node: NodeId) {
         let Some(row) = self.row(Destination::Shard(shard)) else { return };
         let next = row.replicas.iter().map(|place| place.node).skip_while(|other| *other != node).nth(1);
@@ -358,13 +367,14 @@ impl Router {
         }
     }
 
-    /// Takes a row from a refusal. Returns whether it was newer than the known one.
+    /// Updates one row of the shard map from a hint in an error. Returns whether the row was newer than the known one.
     fn update_row(&mut self, row: &ShardRow) -> bool {
         let Some(map) = &mut self.map else { return false };
         let old_arc = map.row(row.shard).and_then(|old| old.arc);
         match map.take_row(row) {
             Ok(taken) => {
-                // If an arc was split, the rest of it may belong to a shard that this router does not know.
+                // If the shard was split, the rest of its old arc may belong to a shard that this router doesn't know
+                // about.
                 self.map_wanted |= taken && old_arc != row.arc;
                 if taken {
                     self.align_leaders();
@@ -382,12 +392,13 @@ impl Router {
         self.health.get(&node).is_some_and(|health| health.answered_at >= since && health.failures == 0)
     }
 
-    /// Time for which the node is still skipped; 0 if it may be asked now.
+    /// Returns the node's remaining backoff in microseconds, or 0 if requests can be sent to it now.
     fn backoff_micros(&self, node: NodeId, now: Time) -> u64 {
         self.health.get(&node).map_or(0, |health| health.backoff_until.micros_since(now))
     }
 
-    /// Marks the trial of a failed node. One operation tries it, and the others wait for the result.
+    /// Records that an operation is being sent to `node`. If the node had failed, this is a trial request, and other
+    /// operations keep skipping the node while it is in flight, for up to the initial backoff.
     fn begin_trial(&mut self, node: NodeId, now: Time) {
         if let Some(health) = self.health.get_mut(&node).filter(|health| health.failures > 0) {
             point!(NodeRetried);
@@ -396,7 +407,7 @@ impl Router {
     }
 }
 
-/// A random time between half of `micros` and all of it.
+/// Applies jitter to a delay, returning a random duration between half of `micros` and `micros`.
 fn jittered(micros: u64, random: u64) -> u64 {
     micros - random % (micros / 2).max(1)
 }

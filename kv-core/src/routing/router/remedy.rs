@@ -1,29 +1,29 @@
-//! Maps each kind of error to what may help against it. This is the only place that decides which errors are worth
-//! asking a second node.
+//! Maps each error kind to its remedy. This is the only place that decides which errors are worth retrying on another
+//! node.
 //!
-//! It is used by the client's [`Attempt`](super::Attempt), and by servers that route calls of clients without a map.
-//! They decide how long to wait, and whether a write may be sent again at all.
+//! It is used by the client's [`Attempt`](super::Attempt), and by servers that route calls for clients without a shard
+//! map. Those callers decide how long to back off, and whether a write can be resent at all.
 
 use crate::model::error::ErrorKind;
 
-/// The remedy for an error.
+/// The action that may let an operation succeed after an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// Ask another node, instead of waiting here for a new leader. This node does not lead, or only its replica is cut
-    /// off, damaged or slow.
+    /// Try another node, instead of waiting for a new leader on this one. The node is not the leader, or the problem
+    /// only affects its own replica, which is partitioned, corrupt or slow.
     AnotherNode,
-    /// Get a newer map. The shard's arc or replicas have changed.
+    /// Fetch a newer shard map, because the shard's hash range or replicas have changed.
     FreshMap,
-    /// Wait. The node is overloaded, or its disk is full.
+    /// Back off, because the node is overloaded or its disk is full.
     Backoff,
-    /// Open another session, if the write certainly had no effect.
+    /// Retry in a new session, provided that the write certainly had no effect.
     NewSession,
-    /// Return the error: routing can't help.
+    /// Return the error, because retrying can't help.
     Nothing,
 }
 
 impl Remedy {
-    /// The remedy for an error of this kind.
+    /// Returns the remedy for an error of the given kind.
     #[must_use]
     pub fn of(kind: ErrorKind) -> Self {
         match kind {

@@ -1,10 +1,13 @@
-//! Notices that a cluster was restored from copies of its directories, which have an older map than the client.
+//! Detects that the cluster was restored from copies of its data directories, and now has an older shard map than the
+//! client.
 //!
-//! One node with a lower version proves nothing, because nodes lag. So the router gives up its map only if a majority
-//! of the nodes has told one and the same other map for [`MISMATCH_MICROS_MIN`]. That map has a lower version, or the
-//! same version and other contents: a restored cluster gives versions again.
+//! A single node with a lower map version is not evidence of a restore, because nodes can lag. The router therefore
+//! only discards its map if a majority of the nodes has consistently reported the same different map for
+//! [`MISMATCH_MICROS_MIN`]. That map either has a lower version, or has the same version with different contents, since
+//! a restored cluster reuses version numbers.
 //!
-//! A wrong verdict is safe. It costs new sessions, and writes whose outcome was uncertain end as unknown.
+//! A false positive is safe. The client has to open new sessions, and writes that may already have taken effect fail
+//! with an unknown outcome.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +19,23 @@ use crate::model::{
     types::{NodeId, Time},
 };
 
-/// A node counts against the router's map once it has told the same other one for this many microseconds.
+/// How long a node must keep reporting the same conflicting shard map before it counts as evidence of a cluster
+/// restore, in microseconds.
 pub const MISMATCH_MICROS_MIN: u64 = 1_000_000;
-/// It no longer counts when it has not repeated that for this many microseconds.
+/// How long a node's shard map report stays valid without being repeated, in microseconds.
 const MISMATCH_EXPIRY_MICROS: u64 = 20_000_000;
 
-/// The answers of nodes since the router took its map.
+/// Detects a cluster restore by tracking the shard maps that nodes have reported since the router adopted its current
+/// map.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RestoreDetector {
-    /// The fingerprint of the map as it was taken, without rows from refusals.
+    /// The fingerprint of the router's shard map when it was adopted, before any rows were updated from error hints.
     pub(super) own: u64,
-    /// At most one entry for each node that has answered within [`MISMATCH_EXPIRY_MICROS`].
+    /// The latest shard map report of each node that has responded within [`MISMATCH_EXPIRY_MICROS`].
     answers: BTreeMap<NodeId, ReportedMap>,
 }
 
-/// The map that a node has told in all its answers from `first` to `last`.
+/// A shard map that a node has reported in all of its responses from time `first` to time `last`.
 #[derive(Clone, Copy, Debug)]
 struct ReportedMap {
     fingerprint: u64,
@@ -43,17 +48,18 @@ impl RestoreDetector {
         Self { own: fingerprint(map), answers: BTreeMap::new() }
     }
 
-    /// Notes that a node has told a map that is not newer than the router's `own`. Returns whether it must replace
-    /// that.
+    /// Records that `node` reported a shard map that is not newer than the router's map `own`. Returns whether this
+    /// indicates a restore, so that `map` must replace `own`.
     pub(super) fn detect_restore(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
         let told = fingerprint(map);
         self.record(node, told, now);
-        // The copy may have far fewer nodes than the cluster had at last. Those that it lacks are silent then.
+        // The restored copy may have far fewer nodes than the cluster had most recently, and the missing nodes won't
+        // respond.
         let is_backed = self.answers.values().any(|answer| answer.fingerprint == self.own);
         told != self.own && (self.majority_reports(own, told) || (!is_backed && self.majority_reports(map, told)))
     }
 
-    /// Whether a node has lately told another map than the router's.
+    /// Returns whether any node recently reported a shard map that differs from the router's.
     pub(super) fn has_recent_mismatch(&self, now: Time) -> bool {
         self.answers
             .values()
@@ -62,13 +68,13 @@ impl RestoreDetector {
 
     fn record(&mut self, node: NodeId, fingerprint: u64, now: Time) {
         self.answers.retain(|_, answer| now.micros_since(answer.last) < MISMATCH_EXPIRY_MICROS);
-        // A node that changes its answer may only be catching up, so its time begins again.
+        // A node that reports a different map than before may just be catching up, so restart its timer.
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
         let first = same.map_or(now, |answer| answer.first);
         self.answers.insert(node, ReportedMap { fingerprint, first, last: now });
     }
 
-    /// Whether most nodes of a map have kept telling the map with this fingerprint.
+    /// Returns whether a majority of the nodes in `of` have consistently reported the shard map with this fingerprint.
     fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
         let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= MISMATCH_MICROS_MIN;
@@ -76,7 +82,7 @@ impl RestoreDetector {
     }
 }
 
-/// A hash of the parts of a map that routing needs. Nodes of all releases tell these alike.
+/// Returns a hash of the parts of a shard map that routing uses. Nodes of all releases report these parts identically.
 pub(super) fn fingerprint(map: &ShardMap) -> u64 {
     let mut bytes = Vec::new();
     put_varint(&mut bytes, map.version.0);
@@ -111,7 +117,7 @@ mod tests {
         router
     }
 
-    /// Whether the map is taken when these nodes tell it in this second.
+    /// Has each of `nodes` report `map` at time `second`, and returns whether the router adopted it.
     fn report(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
         let taken = nodes
             .iter()

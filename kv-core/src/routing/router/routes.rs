@@ -1,35 +1,36 @@
-//! The first choice for each position, packed for the processor's caches. In a large map a lookup by rows waits for memory
-//! seven times, and one here twice.
+//! A routing table from hash ring positions to the node to try first, packed for CPU cache efficiency. In a large shard
+//! map, a lookup through the rows takes seven cache misses, while a lookup in this table takes two.
 //!
-//! Invariant: a route says what the map and the known leaders say.
+//! Invariant: the routes always agree with the shard map and the known leaders.
 
 use crate::model::{
     shard_map::{CheckedMap, ShardRow},
     types::{Epoch, NodeId, Position, ShardId},
 };
 
-/// Where the operations of some positions go first. Two fill a cache line.
+/// The shard and node to try first for a contiguous range of hash ring positions. Two routes fit in one cache line.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(align(32))]
 pub(super) struct Route {
-    /// It begins behind the route before it.
+    /// The last hash ring position that the route covers. The route starts just after the previous one.
     last: u64,
     pub(super) shard: ShardId,
     pub(super) epoch: Epoch,
-    /// The known leader, or else the preferred one; 0 where the map has a gap.
+    /// The shard's known leader, or else its preferred leader. 0 if the shard map has a gap at these positions.
     pub(super) node: NodeId,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Routes {
     routes: Vec<Route>,
-    /// For each of as many equal parts of the ring as there are routes: the route of its first position.
+    /// A bucket index into `routes`. The hash ring is divided into as many equal buckets as there are routes, and each
+    /// element is the index of the route for its bucket's first position.
     starts: Vec<u32>,
 }
 
 impl Routes {
     pub(super) fn new(map: &CheckedMap, leader: impl Fn(ShardId) -> Option<NodeId>) -> Self {
-        // Rows from refusals can overlap others, so any end of an arc may be that of a route.
+        // Rows updated from error hints can overlap other rows, so either end of any arc may be a route boundary.
         let arcs = map.map().shards.iter().filter_map(|row| row.arc);
         let mut lasts: Vec<_> =
             arcs.flat_map(|arc| [arc.first.0.wrapping_sub(1), arc.last.0]).chain([u64::MAX]).collect();

@@ -1,43 +1,44 @@
-//! Adaptive throttling: limits what a client sends to an overloaded node.
+//! Adaptive client-side throttling, which limits the load on an overloaded node.
 //!
-//! Each refusal costs the node some work, and every refused operation is sent again. At ten times its capacity a node
-//! would do nothing but refuse. So a client sends a node about [`ACCEPTS_MULTIPLIER`] as many operations as the node has recently
-//! accepted. An operation is held back with a probability equal to the share of operations beyond that. It then waits
-//! at the client as if it had been refused. Nodes that accept everything, or do not answer at all, are not affected.
+//! Each rejection costs the node some work, and every rejected operation is retried. At ten times its capacity, a node
+//! would do nothing but reject requests. A client therefore only sends a node about [`ACCEPTS_MULTIPLIER`] times as
+//! many operations as the node has recently accepted. An operation is throttled with a probability equal to the
+//! fraction of operations beyond that limit, and then backs off on the client as if it had been rejected. Nodes that
+//! accept everything, or that don't respond at all, are not throttled.
 
 use crate::model::types::Time;
 
-/// Number of operations that are sent for each one that the node accepts.
+/// Number of operations that a client sends to an overloaded node for each one that the node accepts.
 const ACCEPTS_MULTIPLIER: u32 = 2;
-/// A constant in the denominator, so that a few refusals have little effect.
+/// A constant added to the denominator of the throttling probability, so that a few rejections have little effect.
 const SLACK: u32 = 8;
-/// The counts are halved after each interval of this length, in microseconds.
+/// The interval at which the throttle's counters are halved, in microseconds.
 const HALF_LIFE_MICROS: u64 = 1_000_000;
 
-/// Counts of the recent operations for one node.
+/// The adaptive throttling state for one node, which consists of decaying counts of recent operations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Throttle {
     since: Time,
-    /// Operations that were answered, refused, or held back.
+    /// Number of recent operations, whether accepted, rejected by the node or throttled locally.
     attempted: u32,
-    /// Operations that were answered, but not as overloaded.
+    /// Number of recent operations that got any response other than an overload error.
     accepted: u32,
 }
 
 impl Throttle {
-    /// Records an answer of the node.
+    /// Records a response from the node, and whether it was an overload error.
     pub(super) fn answered(&mut self, overloaded: bool, now: Time) {
         self.decay(now);
         self.attempted = self.attempted.saturating_add(1);
         self.accepted = self.accepted.saturating_add(u32::from(!overloaded));
     }
 
-    /// Whether to hold the next operation back.
+    /// Returns whether to throttle the next operation instead of sending it.
     pub(super) fn should_throttle(&mut self, now: Time, random: u64) -> bool {
         self.decay(now);
         let beyond = self.attempted.saturating_sub(self.accepted.saturating_mul(ACCEPTS_MULTIPLIER));
         let holds = (random >> 32) % u64::from(self.attempted.saturating_add(SLACK)) < u64::from(beyond);
-        // An operation that is held back counts like a refused one.
+        // A throttled operation counts as a rejected one.
         self.attempted = self.attempted.saturating_add(u32::from(holds));
         holds
     }
@@ -57,7 +58,8 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// The number of operations, of 10,000 a second, that are sent to a node which accepts this many.
+    /// Simulates 10,000 operations per second against a node that accepts `taken_per_second`, and returns how many are
+    /// sent in the last second.
     fn sent(taken_per_second: u32) -> u32 {
         let mut throttle = Throttle::default();
         let mut random = 1_u64;

@@ -1,24 +1,25 @@
-//! The open sequences of a session, as its client counts them.
+//! Tracks a session's open sequence numbers on the client.
 //!
-//! Each write takes the next sequence and keeps it in all attempts. The sequence is closed when the write ends, with
-//! any result. Each attempt includes the floor: the lowest open sequence, below which the shard may forget outcomes. A
-//! sequence is never assigned twice, and the floor never passes an open one.
+//! Each write takes the next sequence number and uses it for all of its attempts. The number is closed when the write
+//! finishes, whatever the result. Every attempt also carries the *floor*, which is the lowest open sequence number. The
+//! shard may discard the outcomes below it. A sequence number is never assigned twice, and the floor never passes an
+//! open one.
 
 use std::collections::VecDeque;
 
 use crate::model::types::Sequence;
 
-/// Most sequences from the floor on. Further writes wait until the floor has moved, because a shard does not remember
-/// more.
+/// Maximum size of a session's window of sequence numbers, measured from the lowest open one (the floor). Additional
+/// writes wait until the floor advances, because a shard can't store more outcomes per session.
 pub const WINDOW_MAX: usize = 1_024;
 
-/// A session's open sequences.
+/// A sliding window over the sequence numbers of a session's in-flight writes.
 #[derive(Clone, Debug)]
 pub struct Window {
     count_max: usize,
-    /// The number of closed sequences below the floor, which is `closed + 1`.
+    /// Number of closed sequence numbers below the floor. The floor is `closed + 1`.
     closed: u64,
-    /// Whether each sequence from the floor on is open; the first always is.
+    /// Whether each sequence number, starting at the floor, is still open. The first one always is.
     open: VecDeque<bool>,
 }
 
@@ -29,13 +30,14 @@ impl Default for Window {
 }
 
 impl Window {
-    /// A window of this many sequences. Only simulations use fewer than [`WINDOW_MAX`], for shards that remember fewer.
+    /// Creates a window of `count_max` sequence numbers. Only simulations use fewer than [`WINDOW_MAX`], for shards
+    /// that store fewer outcomes.
     #[must_use]
     pub fn of(count_max: usize) -> Self {
         Self { count_max, closed: 0, open: VecDeque::new() }
     }
 
-    /// Takes the next sequence; `None` if there is no room.
+    /// Assigns the next sequence number, or returns `None` if the window is full.
     #[must_use]
     pub fn take(&mut self) -> Option<Sequence> {
         if self.is_full() {
@@ -46,28 +48,29 @@ impl Window {
         Some(Sequence(self.closed + self.open.len() as u64))
     }
 
-    /// Closes a sequence when its write has ended. Does nothing if the sequence is closed or was never assigned.
+    /// Closes a sequence number after its write has finished. Does nothing if the number is already closed or was never
+    /// assigned.
     pub fn close(&mut self, sequence: Sequence) {
         let offset = sequence.0.checked_sub(self.closed + 1).and_then(|offset| usize::try_from(offset).ok());
         if let Some(open) = offset.and_then(|offset| self.open.get_mut(offset)) {
             *open = false;
         }
 
-        // The floor moves only over closed sequences: the shard must keep the outcome of a write that may still be
-        // repeated.
+        // Only advance the floor past closed sequence numbers. The shard must keep the outcome of any write that may
+        // still be retried.
         while self.open.front() == Some(&false) {
             self.open.pop_front();
             self.closed += 1;
         }
     }
 
-    /// The lowest open sequence, or the next one if none is open.
+    /// Returns the lowest open sequence number, or the next one to be assigned if none is open.
     #[must_use]
     pub fn floor(&self) -> Sequence {
         Sequence(self.closed + 1)
     }
 
-    /// Whether the next write has to wait.
+    /// Returns whether the window is full, so that the next write has to wait.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.open.len() >= self.count_max

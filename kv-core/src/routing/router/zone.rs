@@ -1,17 +1,18 @@
-//! Keeps the reads that any replica may answer in the client's zone.
+//! Zone-aware routing, which keeps reads that any replica can serve within the client's zone.
 //!
-//! A near replica that is cut off from its leader still talks to clients, so it never counts as down. But it can't answer
-//! a bounded read. So a near replica that has failed a read comes last for a while.
+//! A nearby replica that is partitioned from its leader still responds to clients, so it is never considered down, but
+//! it can't serve bounded-staleness reads. A nearby replica that fails a read is therefore tried last for a while.
 
 use crate::{
     model::types::{NodeId, Time},
     routing::router::Router,
 };
 
-/// Time for which it comes last, in microseconds. A read may wait there for a second, so this must be far longer.
+/// How long a replica in the client's zone is tried last after it failed a read, in microseconds. A read may wait on
+/// such a replica for a second, so this must be much longer than that.
 pub(super) const AVOIDED_MICROS: u64 = 5_000_000;
 
-/// The order in which replicas are asked.
+/// A replica's priority for zone-aware reads. Replicas with a lower rank are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Near,
@@ -20,18 +21,19 @@ enum Rank {
 }
 
 impl Router {
-    /// Sets the client's zone.
+    /// Sets the client's zone, so that reads that any replica can serve prefer that zone. An empty name clears it.
     pub fn set_zone(&mut self, zone: String) {
         self.zone = Some(zone).filter(|zone| !zone.is_empty());
     }
 
-    /// Whether the client has a zone, and the node is in it.
+    /// Returns whether the client has a zone configured and `node` is in that zone.
     #[must_use]
     pub fn is_near(&self, node: NodeId) -> bool {
         self.zone.as_ref().zip(self.map()).is_some_and(|(zone, map)| map.zone_of(node) == zone)
     }
 
-    /// A warning for people if no node is in the client's zone. That is no error, since the zone's nodes may be lost.
+    /// Returns a warning for the user if no node is in the client's zone. This is not an error, because the zone's
+    /// nodes may have been lost.
     #[must_use]
     pub fn zone_warning(&self) -> Option<String> {
         let zone = self.zone.as_ref()?;
@@ -40,7 +42,8 @@ impl Router {
             .then(|| format!("no node is in zone {zone:?}, so reads go to any zone; `kv node list` shows the zones"))
     }
 
-    /// A random one of the nearest of these replicas. Without a zone it is the first.
+    /// Chooses a random replica among those with the best zone rank. If the client has no zone, returns the first
+    /// replica.
     pub(super) fn nearest(
         &self,
         mut replicas: impl Iterator<Item = NodeId> + Clone,
@@ -56,7 +59,8 @@ impl Router {
         nearest.nth((random % count) as usize)
     }
 
-    /// Records that a node has not answered a read that any replica may answer.
+    /// Records that `node` failed a read that any replica can serve. If the node is in the client's zone, it is tried
+    /// last for a while.
     pub(super) fn read_failed_at(&mut self, node: NodeId, now: Time) {
         if self.is_near(node) {
             self.avoided_until.insert(node, now.plus_micros(AVOIDED_MICROS));

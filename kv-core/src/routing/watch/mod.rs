@@ -1,18 +1,19 @@
-//! Watches: the changes of a range of keys, each once and in order.
+//! Watches, which deliver each change to a range of keys exactly once and in order.
 //!
-//! Each change of a key raises the revision of its shard, and a shard that is split off counts on from the revision of
-//! the split. So the place of a watch is a revision for each arc of the ring: its [`WatchToken`]. A [`Watcher`] asks a
-//! replica of each shard for the changes behind its place, and the replica answers when it has some. A replica holds
-//! nothing for a watcher but its request. So a watcher that does not read costs nothing, and may lose its place.
+//! Every change to a key increments its shard's revision, and a child shard continues counting from the revision of the
+//! split. A watch's position is therefore one revision per arc of the hash ring, and is encoded in its [`WatchToken`].
+//! A [`Watcher`] long-polls a replica of each shard for the changes after its position, and the replica responds when
+//! it has some. A replica keeps no state for a watcher other than its pending request. A watcher that stops reading
+//! therefore costs nothing, but its position may fall out of the change history.
 //!
-//! A watch that begins with the entries that exist lists them arc by arc. Its place then also has the first key that is
-//! not listed yet. Changes of the keys from there on are left out, because the listing will show their result. Only a
-//! few arcs are listed at a time, so that a token has only a few keys.
+//! A watch that starts with the existing entries lists them one arc at a time. Its position then also includes the
+//! first key that has not been listed yet. Changes to keys from there onwards are omitted, because the listing will
+//! show their result. Only a few arcs are listed at a time, so that a token only contains a few keys.
 //!
-//! After a restore a shard gives its revisions again. So a place also names the generation that drew its revision, and
-//! a replica whose generations don't fit it lacks the history.
+//! After a restore, a shard reuses revision numbers. A position therefore also names the generation that assigned its
+//! revision, and a replica whose generations don't match doesn't have the history for it.
 //!
-//! Invariant: a place always means "everything up to here is told".
+//! Invariant: a position always means that every change up to it has been delivered.
 
 mod token;
 mod watcher;
@@ -29,78 +30,83 @@ use crate::model::{
     types::{Generation, Key, Revision, ShardId, Value},
 };
 
-/// A replica answers after this many microseconds even if nothing has changed, or after half the time of the request.
+/// How long a replica holds a watch request before responding even though nothing changed, in microseconds. The replica
+/// responds earlier if half of the request's timeout is shorter.
 pub const PROGRESS_MICROS: u64 = 5_000_000;
 
-/// A request for the changes of a range in one shard.
+/// A watch's request to one shard for the changes to a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesRequest {
-    /// The keys.
+    /// The range of keys to watch.
     pub range: KeyRange,
-    /// Only keys at these positions.
+    /// The hash ring positions to watch. Keys at other positions are ignored.
     pub arc: Arc,
-    /// The revision up to which the caller knows all changes. Without one, the leader answers with the present
+    /// The revision up to which the client has received all changes. If `None`, the leader responds with the current
     /// revision.
     pub after: Option<Revision>,
-    /// The generation that drew that revision, or a later one.
+    /// The shard generation that assigned the revision `after`, or a later generation.
     pub generation: Option<Generation>,
-    /// The caller does not know the keys from this one on. They are listed.
+    /// The first key that the client has not received in its initial listing, if the listing is incomplete. The listing
+    /// continues from this key.
     pub unlisted: Option<Bytes>,
-    /// Whether values are left out.
+    /// Whether to return only keys, without their values.
     pub keys_only: bool,
 }
 
-/// The changes of a range in one shard.
+/// One shard's response to a watch request, containing the changes to a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changes {
-    /// The positions that they cover: the beginning of the arc that was asked for.
+    /// The hash ring positions that the response covers. This is the requested arc, or its first part if the shard has
+    /// split.
     pub arc: Arc,
-    /// The shard that has the next changes of these positions.
+    /// The shard to query for the next changes in `arc`.
     pub shard: ShardId,
-    /// The revision up to which all changes are told.
+    /// The revision up to which all changes have been delivered.
     pub revision: Revision,
-    /// The generation that drew it.
+    /// The shard generation that assigned `revision`.
     pub generation: Option<Generation>,
-    /// The changes, ascending by place.
+    /// The change events, in ascending order of `Event::place`.
     pub changes: Vec<Event>,
-    /// Entries at that revision, ascending by key.
+    /// The next page of the initial listing: entries that exist at `revision`, in ascending key order.
     pub listed: Vec<Event>,
-    /// The first key that is still not listed.
+    /// The first key that has not been listed yet, or `None` if no listing is in progress.
     pub unlisted: Option<Bytes>,
 }
 
-/// An event of one key.
+/// A watch event for one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The kind.
+    /// What happened to the key.
     pub kind: EventKind,
-    /// The key.
+    /// The key that the event refers to.
     pub key: Key,
-    /// The revision of the change.
+    /// The revision at which the key was changed.
     pub revision: Revision,
-    /// The shard's revision after the change. It is above `revision` if a transaction over shards had locked the key.
+    /// The shard's revision after the change, which determines the event's position in the stream. It is greater than
+    /// `revision` if a cross-shard transaction had locked the key.
     pub place: Revision,
-    /// The value of a key that exists; empty if only keys were asked for.
+    /// The key's value if the key exists. Empty in a keys-only watch.
     pub value: Value,
 }
 
 impl Event {
-    /// Bytes of its key and its value.
+    /// Returns the combined size of the event's key and value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.as_bytes().len() + self.value.as_bytes().len()
     }
 }
 
-/// The kind of an event.
+/// The kind of a watch event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventKind {
-    /// The key was written.
+    /// The key was created or updated.
     Put,
     /// The key was deleted.
     Delete,
-    /// The key's time to live has ended.
+    /// The key was deleted because its time to live ran out.
     Expired,
-    /// The key exists. The watch lists it at its start, or after a loss of history.
+    /// The key already exists. A watch lists existing keys when it starts, or after it has lost its position in the
+    /// change history.
     Exists,
 }

@@ -1,21 +1,22 @@
-//! Read leases: a leader answers reads without a round while a majority has promised to elect no other.
+//! Read leases. While a quorum has promised not to elect another leader, the leader can serve reads without a ReadIndex
+//! round.
 //!
-//! A voter that answers a round promises for some time on its own clock ([`crate::replica::consensus`] keeps the
-//! promise). The leader counts two thirds of that time on its own clock, from the moment at which it began the round.
-//! That moment lies before the promise. So the lease ends first, unless the voter's clock runs 1.5 times as fast as the
-//! leader's. Every majority that could elect another leader has a voter in common with the one that has promised, or
-//! has this leader in it.
+//! A voter that acknowledges a round makes that promise for a fixed duration, measured on its own clock
+//! ([`crate::replica::consensus`] enforces the promise). The leader relies on the promise for two thirds of that
+//! duration, measured on its own clock from the moment it started the round, which precedes the promise. The lease
+//! therefore expires before the promise does, unless the voter's clock runs 1.5 times as fast as the leader's. Any
+//! quorum that could elect another leader includes either a voter that made the promise or this leader itself.
 //!
-//! The server's clock is `CLOCK_BOOTTIME`, or `CLOCK_MONOTONIC` on macOS. A promise lasts three quarters of the
-//! election timeout. A pause counts from a quarter of that timeout, or from 1 s.
+//! The server uses `CLOCK_BOOTTIME`, or `CLOCK_MONOTONIC` on macOS. A promise lasts for three quarters of the election
+//! timeout. A node counts as paused once it stalls for a quarter of that timeout, or for 1 s.
 //!
-//! Invariant: the majority is counted for each use, in the configuration of that moment.
+//! Invariant: the quorum is evaluated each time the lease is used, against the configuration at that moment.
 //!
-//! Invariant: a lease ends with any change of role or term, a hand-over, a pause of the node, and a clock that goes
-//! back.
+//! Invariant: a lease ends on any change of role or term, on a leadership transfer, when the node pauses, and when the
+//! clock goes backwards.
 //!
-//! *Assumed*: the leader's clock counts all time that passes. A machine that is frozen together with its clock can't
-//! know.
+//! *Assumption*: the leader's clock measures all elapsed time. A machine that is frozen together with its clock can't
+//! detect that it was paused.
 
 use std::collections::BTreeMap;
 
@@ -24,35 +25,36 @@ use crate::{
     replica::consensus::Consensus,
 };
 
-/// The promises that a leader has of the other replicas.
+/// A leader's read lease, made up of the other replicas' promises not to elect a new leader.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     grants: BTreeMap<ReplicaId, Grant>,
 }
 
-/// The time for which a leader relies on one promise.
+/// The period during which a leader may rely on one replica's lease promise.
 #[derive(Clone, Copy, Debug)]
 struct Grant {
-    /// When the round began, on the node's steady clock.
+    /// The start time of the acknowledged ReadIndex round, on the node's steady clock.
     from: Time,
     micros: u64,
 }
 
-/// How much is left of a lease.
+/// How much of a leader's read lease remains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaseRemaining {
-    /// Reads need a round.
+    /// There is no valid lease, so reads need a ReadIndex round.
     Expired,
-    /// Less than half: reads need no round, but one should renew the lease.
+    /// Less than half of the lease remains. Reads can use it, but a round should be started to renew it.
     UnderHalf,
-    /// More than half.
+    /// More than half of the lease remains, so it needs no renewal yet.
     OverHalf,
 }
 
 impl Lease {
-    /// Notes that a replica has answered a round that began at `from`.
+    /// Records that `replica` acknowledged a ReadIndex round that started at `from`, granting a lease of `micros`
+    /// microseconds.
     pub(super) fn grant(&mut self, replica: ReplicaId, from: Time, micros: u64) {
-        // Answers may come out of order, and a late one must not replace the grant of a newer round.
+        // Acknowledgements may arrive out of order, and a late one must not replace the grant from a newer round.
         if micros > 0 && self.grants.get(&replica).is_none_or(|grant| grant.from <= from) {
             self.grants.insert(replica, Grant { from, micros });
         }
@@ -62,7 +64,8 @@ impl Lease {
         self.grants.clear();
     }
 
-    /// The rest of the lease at a time of the steady clock. The node has run without a pause since `awake_since`.
+    /// Returns how much of the lease remains at `steady`, a time on the node's steady clock. `awake_since` is the time
+    /// since which the node has run without a pause.
     pub(super) fn remaining(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> LeaseRemaining {
         if self.grants.is_empty() {
             return LeaseRemaining::Expired;
@@ -72,8 +75,7 @@ impl Lease {
             return LeaseRemaining::Expired;
         }
         let is_within_part = |part: u64| {
-            // A grant from before a pause of the node does not count, since the clock may have missed some of that
-            // time.
+            // Ignore grants from before the node paused, because the clock may not have measured all of the pause.
             let holds =
                 |grant: &Grant| grant.from >= awake_since && steady.micros_since(grant.from) < grant.micros / part;
             let has_promised = |replica| replica == consensus.id() || self.grants.get(&replica).is_some_and(holds);

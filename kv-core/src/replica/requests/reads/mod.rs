@@ -1,14 +1,15 @@
-//! Reads that must not be stale: ReadIndex (Raft thesis 6.4), one round for all reads of a turn.
+//! Linearizable reads, using ReadIndex (Raft thesis, section 6.4) with a single round for all reads in an event loop
+//! turn.
 //!
-//! A round proves that this replica still led when it began; [`crate::turn::rounds`] has the proof. A round that a
-//! change of role or term swept away is begun anew; one whose answers don't come is resent under a new number. The
-//! index that it proves is raised to the last async write that this leader has acknowledged, so that callers read their
-//! own.
+//! A round confirms that this replica was still the leader when the round started. [`crate::turn::rounds`] explains
+//! why. A round that is cancelled by a change of role or term is restarted, and a round that gets no acknowledgements
+//! is resent with a new number. The read index is raised to the last async write that this leader has acknowledged, so
+//! that clients can read their own writes.
 //!
-//! Invariant: a read never joins a round that has begun. It waits for one that begins later.
+//! Invariant: a read never joins a round that has already started. It waits for a later one.
 //!
-//! Invariant: raft's own lease (`LeaseBased`) is never used. It looks at no clock, and its reads are stale under
-//! partitions. Ours ([`lease`]) is off by default.
+//! Invariant: raft's own lease mode (`LeaseBased`) is never used. It doesn't check a clock, and returns stale reads
+//! during network partitions. kv's [`lease`] implementation is disabled by default.
 
 mod lease;
 mod probes;
@@ -31,10 +32,11 @@ use crate::{
     },
 };
 
-/// Rounds under way per shard; further reads wait for one to end and share the next.
+/// Maximum number of ReadIndex rounds in flight per shard. Additional reads wait for a round to complete, and then
+/// share the next one.
 const ROUNDS_MAX: usize = 4;
 
-/// A read that waits.
+/// A pending client read.
 #[derive(Clone, Debug)]
 pub(super) struct Read {
     pub(super) request: RequestId,
@@ -42,23 +44,24 @@ pub(super) struct Read {
     pub(super) epoch: Option<Epoch>,
     pub(super) consistency: Consistency,
     pub(super) deadline: Time,
-    /// A probe was sent for it.
+    /// Whether this follower has sent the leader a ReadIndex probe since the read arrived.
     pub(super) is_probe_sent: bool,
-    /// That probe, or a later one, has proven the state.
+    /// Whether a ReadIndex probe sent after the read arrived has confirmed that the state is current.
     pub(super) is_confirmed: bool,
-    /// How often its lookup has missed.
+    /// Number of times that the read has missed the cache and started a disk fetch.
     pub(super) misses: u8,
 }
 
 impl Read {
-    /// The same read, once a proof that began after its arrival has taken longer than its bound on age. The state has
-    /// every write that was acknowledged before the call, which satisfies any bound.
+    /// Returns a linearizable copy of this read. Used when a confirmation that started after the read arrived took
+    /// longer than the read's staleness bound. The state then contains every write acknowledged before the read was
+    /// issued, which satisfies any bound.
     pub(super) fn as_linearizable(&self) -> Self {
         Self { consistency: Consistency::Linearizable, ..self.clone() }
     }
 }
 
-/// The thing that is read.
+/// The data that a read requests: a single key, a page of a scan, or the changes for a watch.
 #[derive(Clone, Debug)]
 pub(super) enum Target {
     Key(Key, KeyRead),
@@ -66,65 +69,70 @@ pub(super) enum Target {
     Changes(Box<ChangesRequest>),
 }
 
-/// A read or a probe that waits for an index that is proven to be current.
+/// A request that is waiting for a ReadIndex round to confirm its read index.
 #[derive(Clone, Debug)]
 pub(super) enum Waiter {
-    /// A client's read, answered here.
+    /// A client read that this replica will serve.
     Read(Read),
-    /// Another replica's probe.
+    /// A follower's probe (its ReadIndex request), which gets the read index as its response.
     Probe { from: NodeId, probe: u64 },
-    /// The replica's own request, for a snapshot or a backup. No lease proves it.
+    /// The replica's own request to confirm its leadership, for a snapshot or a backup. It always needs a round, even
+    /// under a lease.
     Internal(ConfirmationId),
 }
 
-/// The number of such a request. The proof of a later one holds for it too.
+/// The sequence number of a replica's own request to confirm its leadership. Confirming a request also confirms all
+/// earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConfirmationId(u64);
 
-/// The reads of one replica.
+/// The reads of one replica that need a freshness guarantee, and the ReadIndex state used to confirm them.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Not yet in a round.
+    /// Requests that are waiting for the next ReadIndex round to start.
     pub(super) waiting: Vec<Waiter>,
-    /// The newest probe of each node that is not yet in a round.
+    /// The number of each follower node's latest probe that is waiting for the next ReadIndex round to start.
     probes: BTreeMap<NodeId, u64>,
-    /// Under way, oldest first.
+    /// The ReadIndex rounds in flight, oldest first.
     rounds: VecDeque<Round>,
-    /// The last round in which each other replica recognised this one.
+    /// The number of the latest ReadIndex round that each other replica has acknowledged.
     acked_rounds: BTreeMap<ReplicaId, u64>,
     lease: Lease,
-    /// Ticks since the last round was sent.
+    /// Number of ticks since the last ReadIndex round was sent.
     unanswered_ticks: u64,
-    /// The rounds under way are to be resent.
+    /// Whether the in-flight ReadIndex rounds have timed out and must be resent.
     must_resend: bool,
-    /// Proven, and not answered yet.
+    /// Requests whose read index is confirmed, but that have not been served yet.
     pub(super) confirmed: Vec<ConfirmedRead>,
-    /// Reads of bounded age whose proof was lost, or has grown too old: they get a new one from the next tick on.
+    /// Bounded-staleness reads whose confirmation was lost or became too old. They are requeued for a new one on the
+    /// next tick.
     pub(super) needs_reconfirmation: Vec<Read>,
-    /// The term in which the rounds were sent.
+    /// The Raft term in which the in-flight ReadIndex rounds were sent.
     term: Term,
-    /// The state is at least as new as everything acknowledged before this time. A round or a probe has proven that.
+    /// The state is known to contain every write that was acknowledged before this time, as confirmed by a ReadIndex
+    /// round or probe.
     pub(super) fresh_as_of: Option<Time>,
-    /// At a replica that does not lead.
+    /// The reads and the ReadIndex probe that are pending while this replica is not the leader.
     pub(super) follower: FollowerReads,
     last_requested: ConfirmationId,
-    /// The last of the replica's own requests that is proven, with the proven index.
+    /// The replica's latest own leadership confirmation request that has succeeded, with its read index.
     pub(super) last_confirmed: (ConfirmationId, LogIndex),
 }
 
-/// A round under way.
+/// An in-flight ReadIndex round, and the requests that are waiting for it.
 #[derive(Debug)]
 struct Round {
     number: u64,
     began_at: Time,
-    /// The same moment on the node's steady clock.
+    /// The round's start time on the node's steady clock, from which leases are measured.
     began_steady: Time,
-    /// The commit index when it began.
+    /// The commit index when the round started.
     index: LogIndex,
     waiters: Vec<Waiter>,
 }
 
-/// The proof of a round: at this index the state was as new as the moment at which the round began.
+/// A request whose ReadIndex round has completed. A state that has applied `index` is current as of `as_of`, the
+/// round's start time.
 #[derive(Debug)]
 pub(super) struct ConfirmedRead {
     pub(super) index: LogIndex,
@@ -133,7 +141,7 @@ pub(super) struct ConfirmedRead {
 }
 
 impl Reads {
-    /// How many reads and probes wait.
+    /// Returns the number of pending reads and follower probes.
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
             + self.probes.len()
@@ -143,7 +151,7 @@ impl Reads {
             + self.rounds.iter().map(|round| round.waiters.len()).sum::<usize>()
     }
 
-    /// Keeps only the clients' reads for which `keep` says so.
+    /// Retains only the client reads for which `keep` returns true. Probes and internal requests are always retained.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         let mut waiter = |waiter: &Waiter| match waiter {
             Waiter::Read(read) => keep(read),
@@ -158,10 +166,11 @@ impl Reads {
         self.follower.waiting.retain(keep);
     }
 
-    /// The clock went back: no age is known any more, and reads wait no longer than before.
+    /// Handles the clock jumping backwards by `micros`. Marks the state's staleness as unknown, and shifts the
+    /// deadlines so that reads don't wait longer than intended.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.fresh_as_of = None;
-        // The start times of the rounds are of the old clock. The reads get new rounds, whose age is known.
+        // The rounds' start times predate the jump. Restart the rounds, so that their age is known.
         self.reset_rounds();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
@@ -172,8 +181,8 @@ impl Reads {
         }
     }
 
-    /// Each tick: rounds that were not answered within a heartbeat's time are resent, since messages may have been
-    /// lost. Reads for which all answers came too late wait for newer ones.
+    /// Schedules a resend of the ReadIndex rounds that got no quorum within a heartbeat interval, since messages may
+    /// have been lost. Also requeues the reads whose confirmation arrived too late. Called on every tick.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
         let again = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
             is_probe_sent: false,
@@ -189,13 +198,15 @@ impl Reads {
         self.must_resend = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks;
     }
 
-    /// Role or term changed: earlier rounds and indexes prove nothing any more.
+    /// Cancels all ReadIndex rounds, the lease and any probe, and requeues their requests. Needed after a change of
+    /// role or term, which invalidates earlier rounds and read indexes.
     pub(super) fn reset_rounds(&mut self) {
         point!(ReadRetried if !self.rounds.is_empty());
         point!(ConfirmedReadRetried if !self.confirmed.is_empty());
         self.acked_rounds.clear();
         self.lease.end();
-        // The next leader is probed at once, and no read waits for an index that an earlier one has told.
+        // Cancel the probe, so that the next leader is probed immediately and no read waits for an index from an
+        // earlier leader.
         self.follower.cancel_probe();
         let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|confirmed| confirmed.waiter);
@@ -209,25 +220,28 @@ impl Reads {
         }
     }
 
-    /// A replica that does not lead proves nothing to others: they probe the one that does.
+    /// Drops the followers' queued probes. A replica that is not the leader can't confirm them, and the followers will
+    /// probe the new leader.
     pub(super) fn clear_probes(&mut self) {
         self.probes.clear();
     }
 
-    /// At the leader: has another replica's probe wait for the next round. False if it gets no index here.
+    /// Queues a follower's probe for the next ReadIndex round. Returns false if this replica is not the leader or too
+    /// many requests are pending.
     pub(super) fn queue_probe(&mut self, from: NodeId, probe: u64, consensus: &Consensus, settings: &Settings) -> bool {
         let has_capacity = consensus.leads() && self.len() < settings.waiting_requests_max;
         if has_capacity {
-            // A replica that probes anew no longer waits for the answer to its last probe.
+            // A follower that sends a new probe is no longer waiting for a response to its previous one.
             self.probes.insert(from, probe);
         }
         has_capacity
     }
 
-    /// At the leader: has a request of its own wait for the next round.
+    /// Queues an internal request to confirm this replica's leadership in the next ReadIndex round, and returns its id.
     ///
-    /// Such requests have no deadline, and would pile up while the log stalls. So the new one replaces the earlier ones,
-    /// for which its proof holds too. The oldest proven one stays, or a stream of requests could put off every answer.
+    /// Internal requests have no deadline, and would pile up while the log is stalled. The new request therefore
+    /// replaces the earlier ones, which its confirmation also covers. The oldest confirmed request is kept, because
+    /// otherwise a stream of requests could delay every result indefinitely.
     pub(super) fn request_confirmation(&mut self) -> ConfirmationId {
         let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Internal(_));
         let mut is_oldest = true;
@@ -239,17 +253,17 @@ impl Reads {
         self.last_requested
     }
 
-    /// Whether a probe of this replica is under way.
+    /// Returns whether this replica has a ReadIndex probe to the leader in flight.
     pub(super) fn is_probing(&self) -> bool {
         self.follower.is_probing()
     }
 
-    /// Counts ticks that passed while no read waited.
+    /// Advances the resend timer by ticks that passed while no read was pending.
     pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.unanswered_ticks += ticks;
     }
 
-    /// Whether no read, no round and no probe is under way.
+    /// Returns whether no read is pending and no ReadIndex round or probe is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.has_none_waiting()
             && self.rounds.is_empty()
@@ -263,11 +277,11 @@ impl Reads {
         self.waiting.is_empty() && self.probes.is_empty()
     }
 
-    /// At the leader: begins a round for the reads that wait, unless a lease proves them at once. `acknowledged` is the
-    /// last index with a write that was acknowledged early.
+    /// Starts a ReadIndex round for the waiting reads, or confirms them immediately if the leader holds a lease.
+    /// `acknowledged` is the highest log index with an early-acknowledged async write.
     pub(super) fn begin_round(&mut self, acknowledged: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         if self.must_resend {
-            // The round or its answers may have been lost.
+            // The round or its acknowledgements may have been lost.
             point!(RoundRetried);
             self.send_round(consensus, cx);
         }
@@ -283,14 +297,14 @@ impl Reads {
 
         let mut waiters = super::take_batch(&mut self.waiting);
         if !self.probes.is_empty() {
-            // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
-            // that it is committed.
+            // The follower that sent the probe waits until it has applied the read index, and may not know yet that the
+            // index is committed.
             consensus.broadcast_commit();
             let probes = std::mem::take(&mut self.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
 
-        // Under a lease no other replica can have been elected, so the commit index is current without a round.
+        // No other leader can have been elected during a lease, so the commit index is current without a round.
         let left = self.lease.remaining(cx.steady, cx.outbox.rounds.awake_since(), consensus);
         let needs_round = || waiters.iter().any(|waiter| matches!(waiter, Waiter::Internal(_)));
         if left != LeaseRemaining::Expired && consensus.term() == self.term && !needs_round() {
@@ -299,14 +313,15 @@ impl Reads {
             assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
             self.confirm(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
 
-            // A lease that runs low is renewed by a round without reads, unless a round is under way already.
+            // Renew a lease that is running low with an empty round, unless a round is already in flight.
             if left == LeaseRemaining::OverHalf || !self.rounds.is_empty() {
                 return;
             }
             point!(LeaseRenewed);
         }
 
-        // The reads get a round of their own. One that began before they came says nothing of writes since then.
+        // Start a new round for these reads. A round that started before they arrived doesn't cover the writes since
+        // then.
         let number = cx.outbox.rounds.next();
         let index = consensus.commit();
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
@@ -318,12 +333,12 @@ impl Reads {
         self.rounds.push_back(round);
 
         self.send_round(consensus, cx);
-        // A replica without others needs no answer.
+        // A single-replica group needs no acknowledgements.
         self.complete_rounds(acknowledged, consensus);
     }
 
-    /// Adds this shard to the round that the node sends at the end of this turn. An answer to it proves the rounds
-    /// before it as well.
+    /// Adds this shard to the ReadIndex round that the node sends at the end of this event loop turn. An
+    /// acknowledgement of that round also counts for all earlier rounds.
     fn send_round(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.must_resend = false;
         self.unanswered_ticks = 0;
@@ -335,8 +350,8 @@ impl Reads {
         }
     }
 
-    /// Whether reads wait, and a round may be begun for them. Before its first commit in its term a leader does not
-    /// know what is committed.
+    /// Returns whether reads are waiting and a ReadIndex round can be started for them. A leader can't start one until
+    /// it has committed an entry in its own term, because until then it doesn't know the commit index.
     pub(super) fn can_begin_round(&self, consensus: &Consensus) -> bool {
         consensus.leads()
             && !self.has_none_waiting()
@@ -344,11 +359,12 @@ impl Reads {
             && consensus.has_committed_in_term()
     }
 
-    /// The replica on another node recognised this one in a round: true if that proves anything that was not proven
-    /// before.
+    /// Records that the replica on node `from` acknowledged this leader in ReadIndex round `number`. Returns true if
+    /// that completes any round.
     ///
     /// # Errors
-    /// If no honest node says so.
+    /// Fails if node `from` has no replica in this Raft group, in which case no correct node would send the
+    /// acknowledgement.
     pub(super) fn record_round_ack(
         &mut self,
         from: NodeId,
@@ -361,11 +377,12 @@ impl Reads {
             return Err(MessageRefusal::SenderNotInGroup);
         };
         if !consensus.leads() || consensus.term() != self.term {
-            // The answer is for a leadership that has ended, and proves nothing about the present one.
+            // The acknowledgement is for an earlier period of leadership, and doesn't confirm the current one.
             point!(StaleRoundConfirmed);
             return Ok(false);
         }
-        // An answer counts for its round and those before it. A later round may have begun after the voter's answer.
+        // An acknowledgement only counts for its own round and earlier ones. A later round may have started after the
+        // voter responded.
         if let Some(round) = self.rounds.iter().rfind(|round| round.number <= number) {
             self.lease.grant(replica, round.began_steady, lease_micros);
         }
@@ -375,15 +392,15 @@ impl Reads {
         Ok(self.complete_rounds(acknowledged, consensus))
     }
 
-    /// Ends the rounds that a majority has answered; true if there are any. Their reads may be answered once the index
-    /// is applied.
+    /// Completes the ReadIndex rounds that a quorum has acknowledged, and returns whether there were any. Their reads
+    /// can be served once the read index is applied.
     fn complete_rounds(&mut self, acknowledged: LogIndex, consensus: &Consensus) -> bool {
         assert!(consensus.leads() && consensus.term() == self.term, "answers count only in the term of their round");
         assert!(consensus.has_committed_in_term(), "a leader's commit index is current only after its first commit");
 
         let mut has_confirmed = false;
 
-        // An answer counts for all earlier rounds too. So the first round without a majority ends the search.
+        // An acknowledgement also counts for all earlier rounds, so stop at the first round without a quorum.
         while let Some(round) = self.rounds.front() {
             let recognised = &self.acked_rounds;
             let is_confirmed = consensus.configuration().is_majority(|replica| {
@@ -400,10 +417,10 @@ impl Reads {
         has_confirmed
     }
 
-    /// This replica led at `as_of`, and had committed up to `index`.
+    /// Marks `waiters` as confirmed, given that this replica was the leader at time `as_of` with commit index `index`.
     fn confirm(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
         point!(ReadWaitedForAsync if acknowledged > index);
-        // A caller that was told "accepted" must read its write, which may not be committed yet.
+        // A client whose async write was acknowledged must be able to read it, even if it is not committed yet.
         let index = index.max(acknowledged);
         self.confirmed.extend(waiters.into_iter().map(|waiter| ConfirmedRead { index, as_of, waiter }));
     }

@@ -1,15 +1,15 @@
-//! Probes, by which a replica that does not lead learns how old its state is.
+//! Probes, which are ReadIndex requests that a follower uses to bound the staleness of its state.
 //!
-//! At a replica that does not lead, a read of bounded age requests an index from the leader by a *probe*. The state
-//! is then at most as old as the moment at which the probe was sent, on this node's clock. A heartbeat does not show
-//! how old a state is. At the leader a round takes the probe's place, and the age reaches back to when that began: a
-//! leader that stood still meanwhile may have been deposed, and does not know it. Either proof serves all later reads
-//! whose bound it is within. If a read's own probe or round takes longer than its bound, the read is answered as a
-//! linearizable one, with an age of 0.
+//! To serve a bounded-staleness read, a follower sends the leader a *probe* that requests a read index. Once that index
+//! is applied, the state is current as of the time the probe was sent, measured on this node's clock. Heartbeats can't
+//! establish how stale a state is. On the leader, a ReadIndex round takes the place of the probe, and staleness is
+//! measured from the start of the round, because a leader that stalled in the meantime may have been deposed without
+//! knowing it. Either kind of confirmation can be reused by all later reads whose bound it satisfies. If a read's own
+//! probe or round takes longer than its bound, the read is served as a linearizable read, with a staleness of 0.
 //!
-//! A peer's message about reads counts only if the peer holds the shard, and an answer to a probe only from the leader
-//! that got the probe: a node that could answer for another could have old states taken for new ones. A peer waits with
-//! its newest probe only.
+//! A read-related message is only accepted from a peer that has a replica of the shard, and a probe response only from
+//! the leader that the probe was sent to. If one node could respond on behalf of another, it could make stale states
+//! appear current. The leader only queues each peer's latest probe.
 
 use super::Read;
 use crate::{
@@ -18,33 +18,36 @@ use crate::{
     turn::{Context, io::MessageRefusal, message::PeerMessage},
 };
 
-/// Reads of bounded age at a replica that does not lead.
+/// The bounded-staleness reads that are pending on a replica that is not the leader.
 #[derive(Debug, Default)]
 pub(in crate::replica::requests) struct FollowerReads {
-    /// Waiting for a state that is fresh enough.
+    /// Reads that are waiting for the state to be confirmed as fresh enough.
     pub(in crate::replica::requests) waiting: Vec<Read>,
-    /// The probe under way.
+    /// The in-flight ReadIndex probe to the leader, if any.
     probe: Option<Probe>,
 }
 
 #[derive(Debug)]
 struct Probe {
     number: u64,
-    /// The leader that got it.
+    /// The node that the probe was sent to, which was the leader at the time.
     sent_to: NodeId,
     sent_at: Time,
     ticks: u64,
     index: Option<LogIndex>,
-    /// That node knows no index: it does not lead any more, or too many wait there. The probe is resent at
-    /// the next tick, or the two would exchange probes and refusals as fast as the network allows.
+    /// Whether the probe was rejected, because the node is no longer the leader or has too many pending requests. The
+    /// probe is only resent on the next tick, because otherwise the two nodes would exchange probes and rejections as
+    /// fast as the network allows.
     is_rejected: bool,
 }
 
 impl FollowerReads {
-    /// Ends the probe if its index is applied. Returns the moment at which it was sent, as of which the state is new.
+    /// Completes the ReadIndex probe if its read index is applied. Returns the time when the probe was sent, as of
+    /// which the state is now known to be current.
     pub(in crate::replica::requests) fn settle_probe(&mut self, applied: LogIndex) -> Option<Time> {
         let index = self.probe.as_ref()?.index?;
-        // The leader has proven the index, not this state: the state is that new only once it has applied so far.
+        // The leader confirmed the index, not this replica's state. The state is only current once it has applied that
+        // index.
         if index > applied {
             point!(ProbeWaitedForApply);
             return None;
@@ -57,25 +60,28 @@ impl FollowerReads {
         self.probe.is_some()
     }
 
-    /// Forgets the probe under way: its answer would be that of an earlier leader, or of an earlier clock.
+    /// Cancels the in-flight ReadIndex probe, because a change of leader or a clock jump would make its response
+    /// invalid.
     pub(super) fn cancel_probe(&mut self) {
         self.probe = None;
         self.waiting.iter_mut().for_each(|read| read.is_probe_sent = false);
     }
 
-    /// Each tick: gives up a probe that was refused, or whose answer is lost.
+    /// Drops the in-flight ReadIndex probe if it was rejected or has timed out, so that it can be retried. Called on
+    /// every tick.
     pub(in crate::replica::requests) fn tick(&mut self, election_ticks: u64) {
         let Some(probe) = &mut self.probe else { return };
         probe.ticks += 1;
 
-        // A probe that has its index does not time out: it only waits until the state has applied that far.
+        // A probe that received its index doesn't time out. It is only waiting for that index to be applied.
         if probe.is_rejected || (probe.index.is_none() && probe.ticks >= election_ticks) {
             point!(ProbeRetried if !probe.is_rejected);
             self.probe = None;
         }
     }
 
-    /// Sends a probe to the leader, if one is known. `is_watched` has the leader report each commit at once.
+    /// Sends a ReadIndex probe to the leader, if the leader is known. `is_watched` requests that the leader broadcast
+    /// each commit immediately.
     pub(in crate::replica::requests) fn send_probe(
         &mut self,
         is_watched: bool,
@@ -91,7 +97,7 @@ impl FollowerReads {
         cx.send(leader, PeerMessage::ReadProbe { shard: consensus.shard(), probe: number, is_watched });
     }
 
-    /// The leader's answer to this replica's probe.
+    /// Handles the leader's response to this replica's ReadIndex probe. `index` is `None` if the probe was rejected.
     pub(in crate::replica::requests) fn handle_probe_response(
         &mut self,
         from: NodeId,

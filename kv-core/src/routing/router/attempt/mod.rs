@@ -1,29 +1,30 @@
-//! Decides the steps of one operation: the first attempt, and the reaction to each failure.
+//! Retry logic for one operation: where to send the first attempt, and how to react to each failure.
 //!
-//! * An operation ends before its deadline. It is sent only before the deadline, and waits only if the wait ends before
-//!   it.
-//! * The outcome covers all attempts: it is `NotApplied` only if that is certain for each of them. There is one
-//!   exception: a `Conflict` to a write in a session comes from the session's table. It is the answer to the first run,
-//!   whichever attempt received it.
-//! * A write without a session is sent again only if all earlier attempts certainly had no effect. Any other operation
-//!   may always be sent again.
-//! * A token identifies one attempt, and says nothing about earlier ones. So an async write of which an earlier attempt
-//!   may have been accepted is sent again as sync ([`Attempt::must_be_sync`]). Because of its session stamp, the answer
-//!   is then the final one.
+//! * An operation finishes before its deadline. It is only sent before the deadline, and only backs off if the backoff
+//!   ends before the deadline.
+//! * The outcome covers all attempts: it is `NotApplied` only if that is certain for every attempt. The one exception
+//!   is a `Conflict` for a write in a session, which comes from the session's table. It is the result of the first
+//!   execution, whichever attempt received it.
+//! * A write without a session is only resent if all earlier attempts certainly had no effect. Any other operation can
+//!   always be resent.
+//! * An async write's token identifies one attempt, and says nothing about earlier ones. If an earlier attempt may have
+//!   been accepted, the write is therefore resent as sync ([`Attempt::must_be_sync`]). Its session stamp (idempotency
+//!   key) then ensures that the response is final.
 //! * A write whose session has expired continues in a new session if it certainly had no effect ([`Decision::Renew`]).
-//!   Otherwise it ends with an unknown outcome, because the new session could not prevent a second run.
-//! * Invariant: the caller's own choices say nothing about a node. A short deadline, or a long local queue for the
-//!   node, does not keep other operations from it. A node is considered down if a connection fails, or if it was asked and no
-//!   message at all has come from it for [`RESPONSE_TIMEOUT_MICROS_MIN`].
-//! * A read that any replica may answer tries those in the client's zone first.
-//! * Hints from nodes are followed, but in one round each node is asked once, and at most [`SENDS_PER_ROUND_MAX`]
-//!   attempts are made. After each round the operation waits, between [`BACKOFF_MICROS_MIN`] and [`BACKOFF_MICROS_MAX`], and
-//!   half of the wait is random. While the shard has no leader, it waits a quarter of the time since its first failure.
-//!   While a node refuses it for other reasons, such as overload, the wait doubles.
-//! * A frozen node keeps its connections. So the first attempt also ends when the node has sent nothing at all for
-//!   [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::ends_at_silence`]). The operation then asks only other nodes for as long again, or
-//!   until that node answers. A node that answers other operations keeps its full time, so overload causes no further
-//!   retries.
+//!   Otherwise it fails with an unknown outcome, because the new session could not deduplicate it.
+//! * Invariant: the caller's own choices don't affect a node's health. A short deadline, or a long local queue for the
+//!   node, doesn't stop other operations from using it. A node is considered down if a connection fails, or if it was
+//!   sent a request and no message at all has arrived from it for [`RESPONSE_TIMEOUT_MICROS_MIN`].
+//! * A read that any replica can serve tries the replicas in the client's zone first.
+//! * Routing hints from nodes are followed, but each round tries a node only once, and makes at most
+//!   [`SENDS_PER_ROUND_MAX`] attempts. After each round the operation backs off for between [`BACKOFF_MICROS_MIN`] and
+//!   [`BACKOFF_MICROS_MAX`], half of which is random jitter. While the shard has no leader, the backoff is a quarter of
+//!   the time since the first failure. While a node rejects the operation for other reasons, such as overload, the
+//!   backoff doubles each time.
+//! * A frozen node keeps its connections open. The first attempt therefore also times out when the node has sent
+//!   nothing at all for [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::ends_at_silence`]). The operation then only tries other
+//!   nodes, for the same duration or until that node responds. A node that is responding to other operations gets the
+//!   full timeout, so overload doesn't cause additional retries.
 
 use crate::{
     model::{
@@ -33,108 +34,112 @@ use crate::{
     routing::router::{Destination, Remedy, Router, Target, jittered},
 };
 
-/// Most attempts of one operation before it waits.
+/// Maximum number of attempts that an operation makes before it backs off.
 pub const SENDS_PER_ROUND_MAX: u32 = 8;
-/// Wait after the first round, in microseconds, before jitter.
+/// Backoff after the first round of failed attempts, in microseconds, before jitter.
 pub const BACKOFF_MICROS_MIN: u64 = 5_000;
-/// Longest wait after a round, in microseconds, unless a node asks for more.
+/// Maximum backoff between rounds of attempts, in microseconds, unless a node requests a longer delay.
 pub const BACKOFF_MICROS_MAX: u64 = 200_000;
-/// Shortest wait of an operation that is held back because a node is overloaded, in microseconds.
+/// Minimum backoff for an operation that the client throttled because a node is overloaded, in microseconds.
 const THROTTLED_BACKOFF_MICROS: u64 = 50_000;
-/// The wait that the error of such an operation asks for. The attempt has done the waiting itself.
+/// The retry delay reported in a throttled operation's error. It is zero because the operation has already backed off.
 const NO_WAIT_MS: u64 = 0;
 
-/// Time to wait for the answer to the first attempt, in microseconds, if the operation may be sent again. It doubles
-/// with each unanswered attempt.
+/// Response timeout for the first attempt of a retryable operation, in microseconds. The timeout doubles after each
+/// attempt that gets no response.
 pub const RESPONSE_TIMEOUT_MICROS_MIN: u64 = 1_000_000;
 
-/// A node that has sent nothing for so many microseconds may be frozen. By default its followers then elect another
-/// leader.
+/// How long a node may send nothing at all before it is suspected to be frozen, in microseconds. With default settings,
+/// its followers elect another leader after this time.
 pub const SILENCE_TIMEOUT_MICROS: u64 = 500_000;
 
-/// The wait of an operation that has looked for a leader for so long. It finds the new leader at most a quarter later
-/// than it could have.
+/// Returns the backoff for an operation that has been searching for a leader for `searched_micros`. The backoff is a
+/// quarter of that time, within limits, so the operation finds a new leader at most 25% later than it could have.
 pub(super) fn leaderless_backoff_micros(searched_micros: u64) -> u64 {
     (searched_micros / 4).clamp(BACKOFF_MICROS_MIN, BACKOFF_MICROS_MAX)
 }
 
-/// The kind of an operation, which decides whether it may be sent again.
+/// The kind of an operation, which determines where it is sent and whether it can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OperationKind {
-    /// A read at the leader.
+    /// A read that the leader must serve.
     Read,
-    /// A read at any replica.
+    /// A read that any replica can serve.
     ReadAnywhere,
-    /// A write without a session. If it is sent twice, it may run twice.
+    /// A write without a session. If it is sent twice, it may be applied twice.
     Write,
-    /// A write in a session, or the opening of a session. It can safely be sent twice.
+    /// A write in a session, or a request to open a session. It is safe to send twice.
     SessionWrite,
 }
 
-/// The result of the last decision.
+/// The result of carrying out the previous [`Decision`] for an operation.
 #[derive(Clone, Copy, Debug)]
 pub enum LastResult<'a> {
-    /// There was no decision, or it was to wait. After a [`Decision::Send`] it counts as [`LastResult::NoAnswer`].
+    /// There was no previous decision, or the decision was to wait. After a [`Decision::Send`], this is treated as
+    /// [`LastResult::NoAnswer`].
     Nothing,
-    /// The node answered with an error.
+    /// The node responded with an error.
     Refused(&'a Error),
-    /// The operation was not sent, because the local queue for the node is too long. The error says how long to wait.
+    /// The operation was not sent, because the client's queue for the node is full. The error specifies how long to
+    /// wait.
     LocalQueueFull(&'a Error),
-    /// The node could not be reached. The operation was not sent.
+    /// The operation was not sent, because the node was unreachable.
     NodeDown,
-    /// The operation could not be sent within the time that the decision gave.
+    /// The operation could not be sent before the attempt's timeout.
     NotSent,
-    /// The connection broke after the operation was sent, or may have been.
+    /// The connection broke after the operation was sent, or may have been sent.
     ConnectionLost,
-    /// No answer came within the time that the decision gave.
+    /// No response arrived before the attempt's timeout.
     NoAnswer,
 }
 
-/// The next step of an operation.
+/// What the caller should do next for an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Send the operation.
+    /// Send the operation to a node.
     Send {
-        /// The node to ask.
+        /// The node to send the operation to.
         node: NodeId,
-        /// The shard.
+        /// The shard that the operation is addressed to.
         shard: ShardId,
-        /// The epoch of the shard's row.
+        /// The epoch of the shard's row in the shard map, to be sent with the request.
         epoch: Epoch,
-        /// Longest time to wait for an answer before the next decision. It never ends after the deadline.
+        /// How long to wait for a response before requesting the next decision, in microseconds. Never extends past the
+        /// operation's deadline.
         answer_micros_max: u64,
     },
-    /// Wait for this time, or until a map has been taken, before the next decision.
+    /// Back off for the given time, or until the shard map is updated, before requesting the next decision.
     Wait {
-        /// The time in microseconds, at least 1.
+        /// The backoff duration in microseconds, at least 1.
         micros: u64,
     },
-    /// The session has expired, and the write certainly had no effect. Give it a stamp in another session, then ask for
-    /// the next decision with [`LastResult::Nothing`].
+    /// The session has expired, and the write certainly had no effect. Assign the write a stamp (idempotency key) in a
+    /// new session, and then request the next decision with [`LastResult::Nothing`].
     Renew,
-    /// The operation has failed. The outcome of the error covers all its attempts.
+    /// The operation has failed with this error, whose outcome covers all attempts.
     GiveUp(Error),
 }
 
-/// One operation, with the state of its attempts.
+/// The retry state of one operation, across all of its attempts.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     kind: OperationKind,
     destination: Destination,
     deadline: Time,
-    /// Whether an earlier attempt may have taken effect.
+    /// Whether an earlier attempt of the write may have taken effect.
     unknown: bool,
     sent: Option<SentRequest>,
-    /// Nodes that need not be asked again in this round. At most one entry for an attempt.
+    /// The nodes to skip for the rest of this round of attempts. Each attempt adds at most one entry.
     tried: Vec<NodeId>,
     sends_in_round: u32,
-    /// How often the wait has doubled.
+    /// Number of times the exponential backoff has doubled.
     doublings: u32,
     unanswered: u32,
     first_failure: Option<Time>,
-    /// The last node that left an attempt unanswered for long, and the end of that attempt.
+    /// The last node that didn't respond to an attempt within `SILENCE_TIMEOUT_MICROS`, and the time when that attempt
+    /// timed out.
     unresponsive: Option<(NodeId, Time)>,
-    /// The last failure, for the error at the deadline.
+    /// The most recent failure, which is reported if the operation reaches its deadline.
     last_error: Option<Error>,
 }
 
@@ -145,7 +150,7 @@ struct SentRequest {
     at: Time,
 }
 
-/// The reaction to a failure.
+/// How an operation reacts to a failed attempt.
 enum Reaction {
     Retry,
     Renew,
@@ -154,7 +159,7 @@ enum Reaction {
 }
 
 impl Attempt {
-    /// An operation that has not been sent yet.
+    /// Creates the retry state for an operation that has not been sent yet.
     #[must_use]
     pub fn new(kind: OperationKind, destination: Destination, deadline: Time) -> Self {
         Self {
@@ -173,8 +178,8 @@ impl Attempt {
         }
     }
 
-    /// Decides the next step, given the result of the last one. `random` is 64 random bits, used to spread load and
-    /// waits.
+    /// Decides the operation's next step, given the result of the previous one. `random` must be 64 random bits, which
+    /// are used for load balancing and backoff jitter.
     #[must_use]
     pub fn next(&mut self, router: &mut Router, last: LastResult<'_>, now: Time, random: u64) -> Decision {
         if self.sent.is_some() {
@@ -189,7 +194,7 @@ impl Attempt {
                 self.last_error = Some(error.clone());
                 Reaction::Wait { micros_min: micros(error) }
             }
-            // A caller that reports nothing after an attempt does not know its result.
+            // This includes `Nothing`: if the caller reports no result after a send, the attempt's outcome is unknown.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
         if let Some(node) = asked.filter(|node| self.kind == OperationKind::ReadAnywhere && self.tried.contains(node)) {
@@ -208,27 +213,29 @@ impl Attempt {
         }
     }
 
-    /// Whether the caller should end this attempt once the node has sent nothing for [`SILENCE_TIMEOUT_MICROS`], counted from
-    /// the sending at the earliest. It then reports [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
+    /// Returns whether the caller should abort the current attempt once the node has sent nothing for
+    /// [`SILENCE_TIMEOUT_MICROS`], measured from no earlier than when the attempt was sent. The caller then reports
+    /// [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
     #[must_use]
     pub fn ends_at_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
     }
 
-    /// Records that the last attempt succeeded.
+    /// Records that the last attempt succeeded, and updates the router's node health and known leader.
     pub fn succeeded(&mut self, router: &mut Router, now: Time) {
         if let Some(sent) = self.sent.take() {
             router.node_answered(sent.node, now);
             router.record_admission(sent.node, false, now);
-            // Any replica answers such a read, so its success does not show who leads.
+            // Any replica can serve a `ReadAnywhere`, so its success doesn't identify the leader.
             if self.kind != OperationKind::ReadAnywhere {
                 router.record_leader(sent.shard, sent.node);
             }
         }
     }
 
-    /// Replaces a [`Decision::Send`] that the caller must not carry out, because the write's session is from before a
-    /// [restore](Router::restores). An answer in that session might be the one to another client's write.
+    /// Returns the decision to use instead of a [`Decision::Send`] when the write's session predates a cluster
+    /// [restore](Router::restores). The write must not be sent in that session, because the response might belong to
+    /// another client's write.
     #[must_use]
     pub fn session_dropped(&mut self) -> Decision {
         self.sent = None;
@@ -240,13 +247,14 @@ impl Attempt {
         Decision::Renew
     }
 
-    /// Whether an earlier attempt of this write may have taken effect. The current attempt is not counted.
+    /// Returns whether an earlier attempt of this write may have taken effect. The current attempt is not considered.
     #[must_use]
     pub fn is_uncertain(&self) -> bool {
         self.unknown
     }
 
-    /// Whether a write must now be sent as sync, even if its caller asked for async.
+    /// Returns whether the write must now be sent as sync, even if the caller requested async, because an earlier
+    /// attempt may have taken effect.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
         self.unknown
@@ -256,7 +264,8 @@ impl Attempt {
         router.node_answered(sent.node, now);
         router.record_admission(sent.node, error.kind() == ErrorKind::Overloaded, now);
 
-        // A conflict is the answer to the first run, so no doubt about earlier attempts is added to it.
+        // A conflict is the result of the write's first execution, so earlier attempts don't make its outcome
+        // uncertain.
         if error.kind() == ErrorKind::Conflict {
             return Reaction::GiveUp(error.clone());
         }
@@ -265,7 +274,7 @@ impl Attempt {
         self.last_error = Some(error.clone());
         let may_retry = self.may_resend();
 
-        // The router takes the hints even if this operation ends here, because later operations need them too.
+        // Update the router with the hints even if this operation gives up, because later operations need them too.
         let moved = error.row().is_some_and(|row| router.update_row(row));
         if let Some(leader) = error.leader().filter(|leader| *leader != sent.node) {
             router.record_leader(sent.shard, leader);
@@ -276,7 +285,7 @@ impl Attempt {
         }
 
         match Remedy::of(error.kind()) {
-            // The deadline was the caller's choice. The node may well answer others in time.
+            // The caller chose the short deadline, and the node may well respond to other operations in time.
             Remedy::AnotherNode
                 if error.kind() == ErrorKind::Timeout && now.micros_since(sent.at) < RESPONSE_TIMEOUT_MICROS_MIN =>
             {
@@ -287,20 +296,20 @@ impl Attempt {
                 self.skip_node(router, sent);
                 Reaction::Retry
             }
-            // The refusal has brought a newer row, so the next attempt need not wait for a map.
+            // The error included a newer row, so the next attempt doesn't have to wait for a new shard map.
             Remedy::FreshMap if moved => Reaction::Retry,
             Remedy::FreshMap => {
                 router.map_wanted = true;
                 Reaction::Wait { micros_min: 0 }
             }
             Remedy::Backoff => {
-                // A leader with a full disk gives up its leadership.
+                // A leader with a full disk transfers its leadership away.
                 if error.kind() == ErrorKind::DiskFull {
                     router.clear_leader(sent.shard, sent.node);
                 }
                 Reaction::Wait { micros_min: micros(error) }
             }
-            // A new session knows nothing of earlier attempts, and would run an uncertain write a second time.
+            // A new session can't deduplicate earlier attempts, so it could apply an uncertain write twice.
             Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.unknown => {
                 point!(SessionRenewed);
                 Reaction::Renew
@@ -331,8 +340,8 @@ impl Attempt {
         let problem = Error::unknown(ErrorKind::Timeout, message);
         let is_down = if matches!(failure, LastResult::NodeDown | LastResult::ConnectionLost) {
             router.node_failed(node, now, random);
-            // It may have restarted at another address, or have left the cluster, and all other nodes of this row with
-            // it.
+            // Refresh the map. The node may have restarted at another address or left the cluster, possibly along with
+            // all of the shard's other nodes.
             router.map_wanted = true;
             true
         } else {
@@ -347,16 +356,16 @@ impl Attempt {
         if is_down {
             self.skip_node(router, sent);
 
-            // An operation that has no time left, or whose caller has given up, can't look for the new leader. The next
-            // one may come after the node's pause, and must not begin with that node again.
+            // An operation that ran out of time or was cancelled can't search for the new leader. The next operation
+            // may arrive after the node's backoff has ended, and must not start with that node again.
             let was_cut_short = now >= self.deadline || now.micros_since(sent.at) < SILENCE_TIMEOUT_MICROS;
             if was_cut_short && matches!(failure, LastResult::NoAnswer | LastResult::NotSent) {
                 router.guess_leader_after(sent.shard, node);
             }
         } else {
-            // Only this operation was slow, or its time was short. It tries another node, but the known leader is kept:
-            // if there is a new one, the next operations learn it soon enough, and if not, they would all ask other
-            // nodes for nothing.
+            // Only this operation was slow, or its deadline was short. Try another node, but keep the known leader. If
+            // there is a new leader, later operations will discover it soon enough. If there isn't, clearing it would
+            // make them all try other nodes needlessly.
             self.tried.push(node);
         }
 
@@ -369,8 +378,9 @@ impl Attempt {
         Reaction::Retry
     }
 
-    /// The others may have elected a leader meanwhile, so their earlier answers are out of date. This happens only
-    /// once, or two silent nodes could keep the operation from a third.
+    /// Clears the list of tried nodes after the first timeout, because those nodes may have elected a leader in the
+    /// meantime. This only happens once, because otherwise two unresponsive nodes could keep the operation from ever
+    /// reaching a third.
     fn reset_tried_after_first_timeout(&mut self, now: Time) {
         if self.unanswered == 1 {
             self.tried.clear();
@@ -379,8 +389,8 @@ impl Attempt {
     }
 
     fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {
-        // The usual case: the first attempt of a round goes to the leader. The packed routes find it without a look at
-        // the rows.
+        // Fast path: the first attempt of a round goes to the leader, which the packed routing table finds without
+        // reading the map's rows.
         if let Destination::Position(position) = self.destination
             && self.kind != OperationKind::ReadAnywhere
             && self.sends_in_round == 0
@@ -399,8 +409,8 @@ impl Attempt {
         let epoch = row.epoch;
         let count = row.replicas.len();
 
-        // A read that any replica may answer begins at a random one, which spreads the load. All others begin at the
-        // leader.
+        // A read that any replica can serve starts at a random replica, to spread the load. All other operations start
+        // at the leader.
         let (leader, start) = match self.kind {
             OperationKind::ReadAnywhere => (None, random as usize % count),
             _ => (router.leader(shard), 0),
@@ -416,7 +426,7 @@ impl Attempt {
         };
 
         let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
-            // If only failed nodes are left, wait until the first of them is due.
+            // If only failed nodes are left, wait until the first of their backoffs ends.
             let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
             let micros_min = if self.tried.is_empty() { due } else { 0 };
             let searched_micros = now.micros_since(*self.first_failure.get_or_insert(now));
@@ -426,7 +436,8 @@ impl Attempt {
         self.send_to(Target { shard, epoch, node }, router, now, random)
     }
 
-    /// Whether a node has just left this operation unanswered, and has sent nothing since.
+    /// Returns whether this operation should skip `node`, because the node recently failed to respond to it and has
+    /// sent nothing since.
     fn skips(&self, node: NodeId, router: &Router, now: Time) -> bool {
         self.unresponsive.is_some_and(|(silent, since)| {
             silent == node && now.micros_since(since) < SILENCE_TIMEOUT_MICROS && !router.answered_since(node, since)
@@ -451,8 +462,8 @@ impl Attempt {
         self.sends_in_round += 1;
         self.sent = Some(SentRequest { node, shard, at: now });
 
-        // A write without a session can't be repeated once it may have arrived, so ending its attempt early would gain
-        // nothing.
+        // A write without a session can't be retried once it may have arrived, so there is no point in timing it out
+        // early.
         let remaining = self.deadline.micros_since(now);
         let answer_micros_max = match self.kind {
             OperationKind::Write => remaining,
@@ -461,17 +472,18 @@ impl Attempt {
         Decision::Send { node, shard, epoch, answer_micros_max }
     }
 
-    /// Ends the round, and waits twice as long as the last time.
+    /// Ends the current round of attempts with an exponential backoff, twice as long as the previous one.
     fn back_off(&mut self, micros_min: u64, now: Time, random: u64) -> Decision {
         let micros = (BACKOFF_MICROS_MIN << self.doublings.min(10)).min(BACKOFF_MICROS_MAX);
         self.doublings = self.doublings.saturating_add(1);
         self.wait(micros, micros_min, now, random)
     }
 
-    /// Ends the round, and waits about `micros` before the next one.
+    /// Ends the current round of attempts, and backs off for `micros` with jitter, but for at least `micros_min`. Gives
+    /// up if the backoff would reach the deadline.
     fn wait(&mut self, micros: u64, micros_min: u64, now: Time, random: u64) -> Decision {
-        // The wait that a node asks for is extended, never shortened, so that operations that were refused together
-        // don't return together.
+        // Jitter only ever extends the delay that a node requested. It keeps operations that were rejected together
+        // from retrying together.
         let micros = jittered(micros, random).max(micros_min.saturating_add(random % (micros_min / 4 + 1)));
         if micros >= self.deadline.micros_since(now) {
             return Decision::GiveUp(self.deadline_error());
@@ -502,7 +514,7 @@ impl Attempt {
 
     fn deadline_error(&self) -> Error {
         let error = match &self.last_error {
-            // These errors say more than that the time ran out.
+            // These errors are more informative than a timeout.
             Some(error) if matches!(error.kind(), ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Corrupt) => {
                 error.clone()
             }

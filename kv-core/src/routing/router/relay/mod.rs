@@ -1,19 +1,20 @@
-//! Routes a call at a server, for a client that has no map: which node to ask, for how long, and whether to ask
-//! another.
+//! Routes a call on a server, on behalf of a client that has no shard map. Decides which node to try, how long to wait,
+//! and whether to retry on another node.
 //!
-//! * A call is sent to another node if it certainly had no effect, or if a second run is harmless, as for a read or a
-//!   write in a session. Any other write runs at most once, because a second run could not be recognized.
-//! * The outcome covers all attempts, as for an [`Attempt`](super::Attempt). An async write of which an earlier attempt
-//!   may have been accepted is sent again as sync.
-//! * A node or its network may hang. So an attempt ends after [`RESPONSE_TIMEOUT_MICROS_MIN`], and the first one also when the node
-//!   has sent nothing at all for [`SILENCE_TIMEOUT_MICROS`]. The others are asked then, and for [`SILENCE_TIMEOUT_MICROS`] hints that
-//!   the silent node leads are ignored. A write without a session can only wait for the silent node.
-//! * The pause between two attempts is a quarter of the time since the first failure, as for an `Attempt`.
-//! * A call that is meant for one node only is never sent to another.
-//! * The known leader is asked first, which avoids a refusal by another node.
-//! * A call ends before its deadline, and as soon as an error shows that no other node could do better.
-//! * A leader that a node names is asked next, at first without a pause. If two nodes name each other, they are asked
-//!   in turn with pauses.
+//! * A call is retried on another node if it certainly had no effect, or if it is safe to execute twice, like a read or
+//!   a write in a session. Any other write is executed at most once, because a duplicate could not be detected.
+//! * The outcome covers all attempts, as it does for an [`Attempt`](super::Attempt). If an earlier attempt of an async
+//!   write may have been accepted, the write is resent as sync.
+//! * A node or its network may hang. An attempt therefore times out after [`RESPONSE_TIMEOUT_MICROS_MIN`], and the
+//!   first attempt also times out when the node has sent nothing at all for [`SILENCE_TIMEOUT_MICROS`]. The other nodes
+//!   are then tried, and hints that name the unresponsive node as the leader are ignored for
+//!   [`SILENCE_TIMEOUT_MICROS`]. A write without a session can only wait for the unresponsive node.
+//! * The backoff between attempts is a quarter of the time since the first failure, as it is for an `Attempt`.
+//! * A call that is addressed to one specific node is never sent to another.
+//! * The known leader is tried first, which avoids a rejection by another node.
+//! * A call finishes before its deadline, and fails as soon as an error shows that no other node could do better.
+//! * A leader named in a hint is tried next, initially without a backoff. If two nodes name each other, they are tried
+//!   alternately with backoffs.
 
 use crate::{
     model::{
@@ -26,21 +27,21 @@ use crate::{
     },
 };
 
-/// Number of attempts that follow a leader hint without a pause.
+/// Maximum number of retries that follow a leader hint without a backoff.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
-/// The next step after a failed attempt.
+/// Whether and when to retry a call after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Ask the next node at once.
+    /// Retry on the next node immediately.
     Immediately,
-    /// Ask the next node after this number of microseconds.
+    /// Retry on the next node after a backoff of this many microseconds.
     AfterBackoff(u64),
-    /// Return the error to the caller.
+    /// Don't retry. Return the error to the caller.
     No,
 }
 
-/// One call, with the state of its attempts.
+/// The retry state of one call that a server routes on behalf of a client.
 #[derive(Clone, Debug)]
 pub struct Relay {
     own: NodeId,
@@ -52,15 +53,16 @@ pub struct Relay {
     first_failure: Option<Time>,
     tries: u32,
     unanswered: u32,
-    /// Whether an attempt may have taken effect.
+    /// Whether an earlier attempt of the write may have taken effect.
     unknown: bool,
     hint: Option<NodeId>,
-    /// The last node that did not answer, and the time until which it is skipped.
+    /// The last node that did not respond in time, and the time until which it is skipped.
     unresponsive: Option<(NodeId, Time)>,
 }
 
 impl Relay {
-    /// A call that has reached the node `own`. With `is_local_only`, no other node is asked.
+    /// Creates the retry state for a call that arrived at node `own`. If `is_local_only` is set, the call is never sent
+    /// to another node.
     #[must_use]
     pub fn new(own: NodeId, deadline: Time, kind: OperationKind, is_local_only: bool) -> Self {
         Self {
@@ -79,15 +81,17 @@ impl Relay {
         }
     }
 
-    /// Sets the node to ask first, such as the known leader of the call's shard.
+    /// Sets the node to try first, such as the known leader of the call's shard.
     #[must_use]
     pub fn with_leader_hint(self, leader: Option<NodeId>) -> Self {
         Self { hint: leader, ..self }
     }
 
-    /// The node to ask next: the leader that is known or was named; otherwise, once, this node if it has a replica;
-    /// otherwise the replicas in turn. Also returns how many microseconds to wait for the answer of another node. This
-    /// node itself always answers.
+    /// Returns the node to try next, and the response timeout in microseconds. The timeout only matters for remote
+    /// nodes, since the local node always responds.
+    ///
+    /// The known or hinted leader is preferred. Next comes the local node, once, if it has a replica. After that, the
+    /// shard's replicas are tried in round-robin order.
     pub fn next(&mut self, row: &ShardRow, now: Time) -> (NodeId, u64) {
         self.asked_at = now;
         let left = self.deadline.micros_since(now);
@@ -98,7 +102,8 @@ impl Relay {
         (self.node(row, now), answer_micros_max)
     }
 
-    /// Whether the attempt should end once its node has sent nothing for [`SILENCE_TIMEOUT_MICROS`], with a `Timeout`.
+    /// Returns whether the caller should fail the current attempt with a `Timeout` once its node has sent nothing for
+    /// [`SILENCE_TIMEOUT_MICROS`].
     #[must_use]
     pub fn ends_at_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
@@ -119,13 +124,14 @@ impl Relay {
         nodes.find(|node| !self.is_skipped(*node, now)).unwrap_or(self.own)
     }
 
-    /// Records an error: the node's answer, or the reason why there is none. Returns the next step.
+    /// Records a failed attempt, and returns whether and when to retry. `error` is either the node's response or the
+    /// reason why there was none.
     pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Retry {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
         self.unknown |= is_write && error.outcome() == Outcome::Unknown;
 
-        // A node that has taken long counts as silent whatever its error, so that the next attempts try the others
-        // first.
+        // A node that was slow to fail counts as unresponsive whatever its error, so that the next attempts try the
+        // other nodes first.
         let waited = now.micros_since(self.asked_at);
         let is_unresponsive =
             node != self.own && (error.kind() == ErrorKind::Timeout || waited >= RESPONSE_TIMEOUT_MICROS_MIN);
@@ -133,13 +139,14 @@ impl Relay {
             self.unanswered = self.unanswered.saturating_add(1);
             self.unresponsive = Some((node, now.plus_micros(SILENCE_TIMEOUT_MICROS)));
         }
-        // The others may have elected a leader during that silence, so the search for it begins only now.
+        // The other nodes may have elected a leader during the wait, so restart the backoff for the leader search.
         if is_unresponsive && self.unanswered == 1 {
             self.first_failure = Some(now);
         }
         let pause = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
 
-        // The call could not be sent, because too many others wait for the silent node. That is not an overload.
+        // The call could not be sent because too many others are queued for the unresponsive node. Don't treat that as
+        // overload.
         let is_stuck = is_unresponsive && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
         let is_harmless = !(self.unknown && self.kind == OperationKind::Write);
@@ -148,8 +155,8 @@ impl Relay {
             return Retry::No;
         }
 
-        // Only the first few hints are followed at once. Two nodes that name each other would otherwise be asked in a
-        // busy loop.
+        // Only follow the first few hints immediately. Otherwise two nodes that name each other would cause a busy
+        // loop.
         self.tries = self.tries.saturating_add(1);
         self.asked_own |= node == self.own;
         self.hint = error.leader().filter(|leader| *leader != node && !self.is_skipped(*leader, now));
@@ -160,15 +167,16 @@ impl Relay {
         }
     }
 
-    /// Whether a write must now be sent as sync, even if its caller asked for async. A token would say nothing about
-    /// earlier attempts.
+    /// Returns whether the write must now be sent as sync, even if the client requested async, because an earlier
+    /// attempt may have taken effect. An async write's token would not cover earlier attempts.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
         self.unknown
     }
 
-    /// Converts the last attempt's error to that of the call. The outcome of a read is always `NotApplied`. A conflict
-    /// is the answer to the first run, whichever attempt received it.
+    /// Converts the last attempt's error into the error for the whole call, with an outcome that covers all attempts.
+    /// The outcome of a read is always `NotApplied`. A conflict is returned unchanged, because it is the result of the
+    /// first execution, whichever attempt received it.
     #[must_use]
     pub fn give_up(&self, error: Error) -> Error {
         match error.kind() {
@@ -177,7 +185,7 @@ impl Relay {
         }
     }
 
-    /// Whether this is the last node that did not answer in time.
+    /// Returns whether `node` is the most recent node that did not respond in time.
     #[must_use]
     pub fn is_unresponsive(&self, node: NodeId) -> bool {
         self.unresponsive.is_some_and(|(silent, _)| silent == node)

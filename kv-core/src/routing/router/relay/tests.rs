@@ -138,7 +138,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         assert!(asked.contains(&3), "{asked:?}");
         assert!(!asked.contains(&4), "{asked:?}");
 
-        // The node was only slow, and still leads.
+        // The node was only slow, and is still the leader.
         assert_ne!(relay.failed(NodeId(2), &led_by(4), Time(now)), Retry::No);
         assert_eq!(asks(&mut relay, now), 4);
     }
@@ -167,7 +167,7 @@ fn a_new_leader_is_asked_as_soon_as_it_is_named() {
 fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not() {
     let unreachable = refused(ErrorKind::NoQuorum);
     for (waited, is_silent) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (1_000, false)] {
-        // Also for a write without a session, because it was not sent.
+        // This applies even to a write without a session, because it was never sent.
         let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
         assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Retry::No);

@@ -1,8 +1,9 @@
-//! An operation finds the new leader soon after its old one has died or frozen.
+//! Tests that an operation finds the new leader soon after the old leader crashes or freezes.
 
 use super::*;
 
-/// Has all nodes that are asked at this time refuse with `error`. Returns them, and the wait that follows.
+/// Runs one round of attempts at time `now`, in which every node responds with `error`. Returns the nodes that were
+/// tried, and the backoff that follows.
 fn round(
     attempt: &mut Attempt,
     router: &mut Router,
@@ -38,7 +39,7 @@ fn under_overload_the_wait_still_doubles() {
     let mut attempt = attempt(OperationKind::SessionWrite);
     let overloaded = Error::overloaded("too much", 0);
 
-    // A router that remembered the refusals would hold the operation back for longer.
+    // Use a new router each time. One that had recorded the rejections would throttle the operation for longer.
     let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router(), LastResult::Nothing, &overloaded, now).1);
     assert_eq!(waits, [BACKOFF_MICROS_MIN, 2 * BACKOFF_MICROS_MIN, 4 * BACKOFF_MICROS_MIN]);
 }

@@ -1,5 +1,5 @@
-//! Tests of single behaviours of routing, and a property test over random failures: an operation ends in time, with the
-//! right outcome.
+//! Unit tests of individual routing behaviours, and a property test that checks that an operation facing random
+//! failures finishes before its deadline with the correct outcome.
 
 mod failover;
 mod short_deadlines;
@@ -60,7 +60,7 @@ fn row() -> ShardRow {
     router().row((&key()).into()).unwrap().clone()
 }
 
-/// The nodes of the key's shard, the preferred leader first.
+/// Returns the nodes that host the test key's shard, starting with the preferred leader.
 fn nodes() -> [NodeId; 3] {
     let row = row();
     [0, 1, 2].map(|index| row.replicas[index].node)
@@ -140,7 +140,7 @@ fn a_fresher_row_is_taken_from_a_refusal() {
     let stale = Error::not_applied(ErrorKind::StaleEpoch, "moved").with(|detail| detail.row = Some(fresh.clone()));
     let decision = attempt.next(&mut router, LastResult::Refused(&stale), Time(1), 0);
     assert!(matches!(decision, Decision::Send { node, epoch, .. } if node == nodes()[1] && epoch == fresh.epoch));
-    // The same row again is no news, so a new map is needed.
+    // The same row again provides no new information, so a new map is needed.
     assert!(matches!(attempt.next(&mut router, LastResult::Refused(&stale), Time(2), 0), Decision::Wait { .. }));
     assert!(router.map_wanted());
 }
@@ -219,7 +219,7 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
         Some(nodes()[2]),
         "others would all be told that the preferred leader does not lead"
     );
-    // A leader from which no message has come is forgotten.
+    // A leader that has sent no messages at all is cleared.
     router.record_leader(shard, nodes()[0]);
     let _ = slow.next(&mut router, LastResult::NoAnswer, Time(2 * SECOND), 0);
     assert_eq!(router.leader(shard), None);
@@ -245,7 +245,7 @@ fn an_expired_session_is_renewed_as_long_as_nothing_can_have_come_of_the_write()
     assert!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(0), 0)).is_some());
     assert_eq!(attempt.next(&mut router, LastResult::Refused(&expired), Time(1), 0), Decision::Renew);
     assert!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(2), 0)).is_some());
-    // Even if this happens again and again, the operation pauses in between.
+    // Even if the session keeps expiring, the operation backs off between attempts.
     let decisions = (3..40).map(|at| match at % 2 {
         1 => attempt.next(&mut router, LastResult::Refused(&expired), Time(at), 0),
         _ => attempt.next(&mut router, LastResult::Nothing, Time(at), 0),
@@ -265,7 +265,7 @@ fn an_uncertain_write_is_sent_as_sync() {
     let refused = Error::overloaded("later", 1);
     let mut now = Time(1);
     let mut decision = attempt.next(&mut router, LastResult::Refused(&refused), Time(1), 0);
-    // Most operations for an overloaded node are held back. Those with the highest random numbers are not.
+    // Most operations for an overloaded node are throttled, but not those with the highest random numbers.
     while let Decision::Wait { micros } = decision {
         now = Time(now.0 + micros);
         decision = attempt.next(&mut router, LastResult::Nothing, now, u64::MAX);
@@ -351,7 +351,7 @@ fn all_nodes_down_and_then_up_again() {
     let mut last = LastResult::Nothing;
     let mut sends = 0;
 
-    // Down for 3 seconds.
+    // All nodes are down for the first 3 seconds.
     let node = loop {
         match attempt.next(&mut router, last, now, now.0) {
             Decision::Send { node, .. } if now >= Time(3 * SECOND) => break node,
@@ -373,7 +373,7 @@ fn all_nodes_down_and_then_up_again() {
     assert!(now < Time(4 * SECOND + SECOND / 4), "{now:?}");
 }
 
-/// The fate of one attempt.
+/// The simulated result of one attempt in the property test.
 #[derive(Clone, Debug)]
 enum AttemptFate {
     Refuses(ErrorKind, bool, Option<u64>, Option<u64>),
@@ -409,7 +409,7 @@ fn refusal(kind: ErrorKind, unknown: bool, leader: Option<u64>, retry: Option<u6
     error.with(|detail| {
         detail.leader = leader.map(NodeId);
         detail.retry_after_ms = retry;
-        // If every refusal had a newer row, the operation would never have to wait.
+        // If every error included a newer row, the operation would never have to back off.
         detail.row = (kind == ErrorKind::StaleEpoch).then_some(fresh);
     })
 }
@@ -482,10 +482,11 @@ proptest! {
             }
         };
 
-        // 5 s allow for at most 57 rounds: six that double, then one for every 100 ms.
+        // The limit allows for 57 rounds in 5 s: six with exponential backoff, and then one every 100 ms.
         prop_assert!(sends <= 57 * SENDS_PER_ROUND_MAX, "{} sendings", sends);
 
-        // A conflict proves that nothing was applied. Any other error must keep the doubt of an earlier sending.
+        // A conflict shows that nothing was applied. Any other error must preserve the uncertainty from earlier
+        // attempts.
         if error.kind() == ErrorKind::Conflict {
             prop_assert_eq!(error.outcome(), Outcome::NotApplied);
         } else {

@@ -1,11 +1,12 @@
-//! Tests that a caller's own choices, especially a short deadline, do not affect how others see a node.
+//! Tests that one caller's choices, especially a short deadline, don't affect how other operations are routed.
 
 use super::*;
 
-/// 50 microseconds, in which no node can answer.
+/// A timeout of 50 microseconds, which is too short for any node to respond.
 const SHORT: u64 = 50;
 
-/// Reads with a deadline that no node can meet, and reports this result. Returns the node that was asked.
+/// Runs a read with a deadline that no node can meet, and reports `last` as its result. Returns the node that the read
+/// was sent to.
 fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
     let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));
@@ -14,7 +15,7 @@ fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<N
     asked
 }
 
-/// The node that a caller with a long deadline asks.
+/// Returns the node that a read with a long deadline is sent to first.
 fn asks(router: &mut Router, at: Time) -> Option<NodeId> {
     sent_to(&attempt(OperationKind::Read).next(router, LastResult::Nothing, at, 0))
 }

@@ -1,9 +1,9 @@
-//! Reads of a client that has named its zone.
+//! Tests of zone-aware read routing.
 
 use super::*;
 use crate::routing::router::zone::AVOIDED_MICROS;
 
-/// The router of a client in zone b. The key's replicas are in these zones.
+/// Returns a router for a client in zone `b`, with the test key's replicas placed in `zones`.
 fn router_in_b(zones: [&str; 3]) -> Router {
     let mut map = map();
     for (node, zone) in nodes().into_iter().zip(zones) {
@@ -16,7 +16,7 @@ fn router_in_b(zones: [&str; 3]) -> Router {
     router
 }
 
-/// How many of 60 operations go to each replica first.
+/// Starts 60 operations, and returns how many of them are sent to each replica first.
 fn first_choices(router: &mut Router, kind: OperationKind, now: Time) -> [usize; 3] {
     let first = |random| {
         let mut attempt = Attempt::new(kind, (&key()).into(), now.plus_micros(SECOND));
@@ -42,7 +42,7 @@ fn a_near_replica_that_has_failed_a_read_comes_last_for_a_while() {
     let mut read = attempt(OperationKind::ReadAnywhere);
     assert_eq!(sent_to(&read.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(near));
 
-    // It answers other calls, so it does not count as down.
+    // The node responds to other calls, so it isn't considered down.
     router.node_answered(near, Time(SECOND));
     assert_ne!(sent_to(&read.next(&mut router, LastResult::NoAnswer, Time(SECOND), 0)).unwrap(), near);
 
