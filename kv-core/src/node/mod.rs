@@ -1,31 +1,40 @@
-//! A node: all replicas of one loop, behind one plain function.
+//! A node: all the replicas that run on one event loop, driven by a single synchronous function.
 //!
-//! [`Node::turn`] takes inputs and returns outputs. It reads no clock, draws no random number and does no
-//! IO; the only calls out of it read the key index (its `try_get` and `try_scan`).
+//! [`Node::turn`] takes inputs and returns outputs. It does not read clocks, generate random numbers or perform IO. Its
+//! only external calls read the key index (`try_get` and `try_scan`).
 //!
-//! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
-//! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due;
-//! the records of all shards leave as one block. Messages that need no sync come out before that block, so that
-//! followers write while the leader does.
+//! A turn proceeds in this order:
 //!
-//! [`Node`] only says in which order its parts work: [`open`] makes them, [`dispatch`] gives each input to one of them,
-//! [`peer_watch`] tells them of lost and slow nodes, and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those
-//! above:
+//! 1. Inputs are dispatched to their replicas.
+//! 2. Writes are proposed, and all reads share one ReadIndex round.
+//! 3. raft-rs `Ready`s are processed until no replica has one left.
+//! 4. Committed entries are applied, and their replies are sent.
+//! 5. Checkpoints that are due are started.
+//! 6. The WAL records of all shards are emitted as a single block.
 //!
-//! - [`environment`]: settings, clocks, map and log, which the node lends to all others.
-//! - [`replicas`]: the replicas, the loops over them, read rounds, and snapshots on their way out.
-//! - [`pacing`]: writes that wait while checkpoints fall behind.
-//! - [`members`]: peers, the map, users, replicas that come and go, repair and planning.
-//! - [`splits`]: this node's steps in the split of a shard.
-//! - [`local_shards`] and [`coordinator`]: requests, and transactions over shards.
-//! - [`snapshots`]: cuts, pins, and reads at one moment.
+//! Messages that don't depend on a sync are emitted before that block, so that followers write concurrently with the
+//! leader.
 //!
-//! [`recovery`] stands apart: it works on the directories of nodes that do not run.
+//! [`Node`] itself only sequences its components: [`open`] creates them, [`dispatch`] routes each input to one of them,
+//! [`peer_watch`] notifies them of lost and slow nodes, and [`status`] reads their state. Each component owns its state
+//! and borrows the rest. Each of the following modules only imports those listed above it:
 //!
-//! Invariant: effects leave a turn only as its outputs. The core has no channel, callback, lock or async function.
+//! - [`environment`]: the settings, clocks, shard map and WAL batcher, which all other components borrow.
+//! - [`replicas`]: the replicas, the loops over them, ReadIndex rounds and outgoing Raft snapshots.
+//! - [`pacing`]: write throttling while checkpoints fall behind.
+//! - [`members`]: peers, the shard map, users, replica creation and removal, repair and planning.
+//! - [`splits`]: this node's part in shard splits.
+//! - [`local_shards`] and [`coordinator`]: request routing and cross-shard transactions.
+//! - [`snapshots`]: cuts, pins and point-in-time reads.
 //!
-//! Invariant: a panic in the work of one replica takes that replica out of service, and never the node. So does a log
-//! that turns out not to be the group's. Any other panic in a turn stops the node: the server ends the process.
+//! [`recovery`] is independent of the others, and operates on the data directories of stopped nodes.
+//!
+//! Invariant: a turn has no side effects other than its outputs. The core has no channels, callbacks, locks or async
+//! functions.
+//!
+//! Invariant: a panic while processing one replica takes only that replica out of service, never the node. The same
+//! applies if a replica's Raft log turns out to diverge from its group's. Any other panic in a turn stops the node, and
+//! the server exits.
 
 mod coordinator;
 mod dispatch;
@@ -84,10 +93,12 @@ pub use crate::{
     turn::AppliedEntry,
 };
 
-/// A turn goes on so many times with the replies that it has made itself. The next turn takes the rest.
+/// Maximum number of rounds in which one event loop turn processes the replies to the node's internal requests.
+/// Remaining replies are handled in the next turn.
 const REPLY_ROUNDS_MAX: usize = 4;
 
-/// A node of a cluster.
+/// The state machine of one cluster node, including all of its replicas. It performs no IO, and is driven by calls to
+/// `turn`.
 pub struct Node {
     environment: NodeEnvironment,
     replicas: Replicas,
@@ -112,17 +123,18 @@ pub struct Node {
 }
 
 impl Node {
-    /// Takes the inputs (they are empty afterwards) and appends outputs.
+    /// Runs one turn of the event loop, draining `inputs` and appending the resulting effects to `outputs`.
     ///
-    /// `now` should never go back.
+    /// `now` should never decrease.
     ///
-    /// Invariant: no answer is wrong for a step of the clock that a turn can see. After a step back all ages are
-    /// unknown, those of uncommitted async writes included, and deadlines are as far away as they were. A jump forward
-    /// makes states old and deadlines past. A step back that hides behind the time since the last turn is not seen, and
-    /// makes ages too small by as much. Ages are measured on this node's clock alone, and elections go by ticks.
+    /// Invariant: a clock jump that a turn can detect never causes an incorrect response. After a backward jump, all
+    /// ages are treated as unknown, including those of uncommitted async writes, and deadlines keep their remaining
+    /// time. A forward jump makes states stale and expires deadlines. A backward jump that is masked by the time
+    /// elapsed since the last turn can't be detected, and makes ages too small by the size of the jump. Ages are only
+    /// measured on this node's clock, and elections are timed in ticks.
     ///
-    /// A turn takes at most 4,096 inputs or 4 MiB of them: the caller cuts. It applies a bounded part of the committed
-    /// entries; if [`Node::has_more`] afterwards, the caller takes another turn.
+    /// The caller must limit each turn to 4,096 inputs and 4 MiB. A turn only applies a bounded amount of committed
+    /// entries, so the caller should run another turn if [`Node::has_more`] returns true.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         if now < self.environment.clock.now() {
             self.clock_went_back(self.environment.clock.now().micros_since(now));
@@ -130,8 +142,8 @@ impl Node {
         self.environment.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
         self.environment.budget.share_among(self.replicas.shards().len());
 
-        // All inputs are taken before any replica advances, so that the writes of a shard share an entry and all reads
-        // share a round.
+        // Dispatch all inputs before advancing any replica, so that a shard's writes are batched into one entry and all
+        // reads share one ReadIndex round.
         let mut has_ticked = false;
         let first_output = outputs.len();
         for input in inputs.drain(..) {
@@ -144,7 +156,8 @@ impl Node {
             }
         }
 
-        // The rounds leave after the last pass, when every shard has added its claim.
+        // ReadIndex rounds are only emitted after the last pass over the replicas, once every shard has added its
+        // leadership claim.
         self.if_snapshots_are_active(outputs, Snapshots::before_pass);
         self.advance_replicas(outputs);
         self.process_own_replies(first_output, outputs);
@@ -155,7 +168,7 @@ impl Node {
             self.maintenance.record_applied();
         }
 
-        // A turn without a tick looks only at the replicas that it has touched, since a visit of all is costly.
+        // Visiting all replicas is expensive, so a turn without a tick only checks those that it touched.
         if has_ticked {
             self.checkpoint_and_trim(outputs);
         } else {
@@ -166,15 +179,16 @@ impl Node {
             self.environment.pressure.record_pinned_bytes(pinned_bytes);
         }
 
-        // The level is required first: the block may hold entries that older builds must not be sent.
+        // Enforce the feature level first, because the WAL block may contain entries that must not be sent to older
+        // builds.
         self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
         if let Some(block) = self.environment.outbox.batcher.emit() {
             let is_disk_full = self.environment.pressure.is_disk_full();
             outputs.push(Output::LogBatch(LogBatch { is_disk_full, ..block }));
         }
 
-        // A reply to one of the node's own requests must never reach the shell. The next turn handles those that are
-        // left.
+        // Replies to the node's internal requests must never reach the shell. Any that remain are handled in the next
+        // turn.
         self.coordinator.take_replies(first_output, outputs);
         self.replicas.end_turn();
     }
@@ -186,15 +200,15 @@ impl Node {
         self.coordinator.clock_went_back(micros);
     }
 
-    /// The pass over the replicas that were touched.
+    /// Advances the Raft state and state machines of the replicas that were touched in this turn.
     fn advance_replicas(&mut self, outputs: &mut Vec<Output>) {
         self.replicas.advance(&mut self.environment.context(outputs), |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
     }
 
-    /// Lets the coordinator go on with the replies of this turn, whose outputs begin at `first`. So the next step of a
-    /// transaction shares the turn's block.
+    /// Feeds the replies to internal requests in `outputs[first..]` back to the transaction coordinator. This lets a
+    /// transaction's next step be written in the current turn's WAL block.
     #[inline]
     fn process_own_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
         for _ in 0..REPLY_ROUNDS_MAX {
@@ -209,14 +223,16 @@ impl Node {
         }
     }
 
-    /// After a tick: begins the checkpoints that are due, and holds logs and histories to the node's bounds.
+    /// Starts the checkpoints that are due, and trims Raft logs and watch histories to the node's memory limits. Runs
+    /// in turns that had a tick.
     fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
         let cx = &mut self.environment.context(outputs);
         let kept_bytes = self.replicas.checkpoint_all(cx);
         let unconfirmed_bytes =
             self.pacer.expects_bulk().then(|| self.replicas.iter().map(Replica::unconfirmed_bytes).sum());
 
-        // Bulk writes stop below the node's bound, and would wait in vain if logs were trimmed only above it.
+        // Bulk writes stall at a lower limit than the node's, and would never resume if logs were only trimmed above
+        // the node's limit.
         let bulk_bound = WriteClass::Bulk.bound(cx.settings.kept_node_bytes_max);
         let is_bulk_stopped = unconfirmed_bytes.is_some_and(|bytes| bytes > bulk_bound);
         let bound = if is_bulk_stopped { bulk_bound } else { cx.settings.kept_node_bytes_max };
@@ -226,7 +242,7 @@ impl Node {
         self.maintenance.trim_histories(&mut self.replicas, &self.environment.settings);
     }
 
-    /// Takes the map and the users that a replica of the meta shard here has applied.
+    /// Adopts a newer shard map or user table from the local meta shard replica, if there is one.
     #[inline]
     fn follow_meta(&mut self, outputs: &mut Vec<Output>) {
         if self.map_sync.follow_meta(&self.replicas, &mut self.environment.map) {
@@ -246,11 +262,11 @@ impl Node {
         self.setting_sync.follow_meta(&self.replicas, &mut self.environment.settings);
         outputs.push(Output::MapChanged(self.map().clone()));
         self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
-        // A quiescent replica does not look at the map.
+        // Wake the replicas, because a quiescent replica would not notice the new shard map.
         self.replicas.wake_all(|_| {});
     }
 
-    /// The coordinator, and what it borrows.
+    /// Splits the node's borrows into the transaction coordinator and the state that it operates on.
     #[inline]
     fn lend_to_coordinator<'a>(
         &'a mut self,
@@ -260,13 +276,13 @@ impl Node {
         (&mut self.coordinator, shards, self.environment.context(outputs))
     }
 
-    /// The snapshots, and what they borrow.
+    /// Splits the node's borrows into the snapshot manager and the state that it operates on.
     fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, SnapshotScope<'a>) {
         let Self { snapshots, replicas, peers, loopback, environment, .. } = self;
         (snapshots, SnapshotScope { replicas, peers, loopback, cx: environment.context(outputs) })
     }
 
-    /// Runs `work`, unless the node has nothing to do for any snapshot.
+    /// Runs `work` on the snapshot manager if there is any snapshot activity on this node. Otherwise returns `None`.
     #[inline]
     fn if_snapshots_are_active<T>(
         &mut self,
@@ -279,7 +295,7 @@ impl Node {
         })
     }
 
-    /// The splits, and what they borrow.
+    /// Returns the shard split manager, along with the borrowed node state that it operates on.
     fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
         let view = self.environment.view();
         let usable_free_bytes = self.environment.usable_free_bytes();

@@ -1,4 +1,4 @@
-//! The start of a node: from its log and its checkpoints, or as a founding member without either.
+//! Node startup, either from an existing WAL and checkpoints, or from scratch as an initial member of a new cluster.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,35 +37,36 @@ use crate::{
     },
 };
 
-/// All that a node needs to start.
+/// The stored state and configuration needed to start a node.
 #[derive(Clone, Debug)]
 pub struct OpenParams {
-    /// The node.
+    /// The id of the node to start.
     pub node: NodeId,
-    /// The founding record of the cluster.
+    /// The cluster's bootstrap record.
     pub record: BootstrapRecord,
-    /// The newest map that the node has stored; `None` if it has none, and was a founding member.
+    /// The newest shard map that the node has stored. It can only be `None` for one of the cluster's initial members.
     pub map: Option<ShardMap>,
-    /// The table of users that the node has stored; `None` while authentication is off.
+    /// The user table that the node has stored, or `None` if authentication is disabled.
     pub users: Option<Arc<Users>>,
-    /// The content of the log; empty if it was just made.
+    /// The contents of the node's WAL, which are empty if the WAL was just created.
     pub recovered: Recovered,
-    /// The newest readable checkpoint of each replica.
+    /// The footer of each replica's newest readable checkpoint.
     pub footers: BTreeMap<ReplicaId, Footer>,
-    /// Settings.
+    /// The node's local configuration.
     pub settings: Settings,
-    /// For election timeouts, and for the hash by which records are found. It should be hard to guess.
+    /// The random seed for election timeouts and for the hash function used to look up records. It should be hard to
+    /// guess.
     pub seed: u64,
-    /// A random number for this start: rounds, probes and streams go by it, so that nothing of an earlier start answers
-    /// them.
+    /// A random id for this run of the node. ReadIndex rounds, probes and streams are tagged with it, so that responses
+    /// meant for an earlier run are not mistaken for current ones.
     pub run: u64,
-    /// The time of the first turn or earlier.
+    /// The current time, which must not be later than the time of the first turn.
     pub now: Time,
 }
 
 impl OpenParams {
-    /// The first start of a node, with its number in place of all that is random: for tests and tools, whose runs
-    /// repeat.
+    /// Returns the parameters for a node's first start, with all random values derived from the node id. Intended for
+    /// tests and tools that need reproducible runs.
     #[must_use]
     pub fn first(node: NodeId, record: BootstrapRecord, settings: Settings, now: Time) -> Self {
         Self {
@@ -83,29 +84,30 @@ impl OpenParams {
     }
 }
 
-/// A node can't begin.
+/// The reason why a node could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// Log and checkpoints contradict each other: something that was synced is gone. The node must not take part.
+    /// The WAL and the checkpoints are inconsistent, which means that synced data was lost. The node must not
+    /// participate in the cluster.
     #[error("log and checkpoints contradict each other: {what}")]
     Corrupt {
-        /// The damage, in words.
+        /// A human-readable description of the corruption.
         what: String,
     },
-    /// Neither the founding record nor the map names the node.
+    /// The node is in neither the bootstrap record nor the stored shard map.
     #[error("the cluster does not know this node")]
     NotMember,
 }
 
 impl Node {
-    /// A node ready for its first turn, and the first outputs of that turn.
+    /// Creates a node that is ready for its first turn, and appends its startup effects to `outputs`.
     ///
     /// # Errors
-    /// If the node must not take part: see [`OpenError`].
+    /// Fails if the node must not participate in the cluster. See [`OpenError`].
     pub fn open(params: OpenParams, store: Box<dyn StateStore>, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
         let OpenParams { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = params;
 
-        // A node that joined later is only on the stored map.
+        // A node that joined after bootstrap only appears in the stored shard map.
         let is_in_map = |map: &ShardMap| map.nodes.iter().any(|known| known.node == node);
         if record.member(node).is_none() && !stored.as_ref().is_some_and(is_in_map) {
             return Err(OpenError::NotMember);
@@ -115,7 +117,7 @@ impl Node {
         let levels = Levels::new(&recovered);
         let lifecycle = ReplicaLifecycle::open(&recovered, outputs);
 
-        // Replicas are opened from the log, so those of the founding must be in it first.
+        // Replicas are opened from the WAL, so the initial replicas must be added to it first.
         let mut outbox = Outbox::new(run, &settings);
         let campaigning = create_initial_replicas(node, &initial_map, &mut recovered, &mut outbox.batcher);
         let replicas = open_replicas(node, &initial_map, recovered, &footers, &settings, seed)?;
@@ -161,8 +163,8 @@ impl Node {
     }
 }
 
-/// Logs the creation of the replicas that the founding has placed on this node and that its log does not have yet.
-/// Returns the shards among them whose preferred leader this node is.
+/// Writes creation records for the replicas that the bootstrap layout places on this node, unless they are already in
+/// the WAL. Returns the newly created shards for which this node is the preferred leader.
 fn create_initial_replicas(
     node: NodeId,
     initial_map: &ShardMap,
@@ -172,7 +174,8 @@ fn create_initial_replicas(
     let mut preferred = Vec::new();
     for row in &initial_map.shards {
         let Some(replica) = row.replica_on(node) else { continue };
-        // The founding record names a replica for ever. One that was removed must not come back without its votes.
+        // The bootstrap record lists its replicas forever. A removed replica must not be recreated, because it would
+        // have lost its Raft votes.
         if log.tombstones.contains_key(&replica) || log.shards.contains_key(&row.shard) {
             continue;
         }
@@ -188,7 +191,7 @@ fn create_initial_replicas(
     preferred
 }
 
-/// Opens each replica that the log has, from its newest checkpoint.
+/// Opens every replica in the recovered WAL from its newest checkpoint.
 fn open_replicas(
     node: NodeId,
     initial_map: &ShardMap,
@@ -203,7 +206,7 @@ fn open_replicas(
         let row = initial_map.shards.iter().find(|row| row.shard == shard);
         let bootstrapped = row.filter(|row| row.replica_on(node) == Some(replica));
 
-        // Until members can change, a node has no replicas but those of the founding.
+        // Until membership can change, a node can only have the replicas that were placed on it at bootstrap.
         if bootstrapped.is_none() && log.level < Level::MEMBERS {
             let what = format!("shard {shard} is logged as replica {replica}, which the bootstrap did not place here");
             return Err(OpenError::Corrupt { what });
@@ -220,14 +223,14 @@ fn open_replicas(
     Ok(replicas)
 }
 
-/// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The replicas
-/// of the new shards in `campaigning` campaign at once.
+/// Starts loading the state of all replicas, beginning with the meta shard and the shards for which this node is the
+/// preferred leader. The replicas of the new shards in `campaigning` start an election immediately.
 fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_>) {
     let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
     let mut order = replicas.shards().to_vec();
 
-    // A node has many states to prove. Those come first that the cluster is waiting for: the map, and the shards that
-    // this node is to lead.
+    // A node has many states to load and verify. Prioritize those that the cluster is waiting for: the meta shard, and
+    // the shards that this node should lead.
     order.sort_unstable_by_key(|shard| (!is_preferred(*shard) && *shard != META_SHARD, *shard));
     for shard in order {
         replicas.work_on(shard, cx, |replica, cx| replica.load(cx));
@@ -237,14 +240,15 @@ fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Con
     }
 }
 
-/// The place of a checkpoint, with the configuration there.
+/// Returns the Raft log position of a checkpoint, along with the Raft configuration at that position.
 pub(super) fn boundary_of(footer: &Footer) -> Option<Boundary> {
     let header = &footer.header;
     let (_, configuration) = header.configurations.iter().rev().find(|(from, _)| *from <= header.index)?;
     Some(Boundary { index: header.index, term: header.term, configuration: configuration.clone() })
 }
 
-/// A shard of a cluster that was just founded: as if a snapshot stood at index 1 of term 1.
+/// Returns the Raft state of a replica in a newly bootstrapped cluster, which starts as if it had a snapshot at index
+/// 1, term 1.
 fn initial_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
     let (index, term) = (LogIndex(1), Term(1));
     RecoveredShard {
@@ -255,7 +259,7 @@ fn initial_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
     }
 }
 
-/// The state of a shard of a cluster that was just founded.
+/// Returns the state machine header of a shard in a newly bootstrapped cluster.
 fn initial_header(row: &ShardRow) -> StateHeader {
     StateHeader {
         index: LogIndex(1),

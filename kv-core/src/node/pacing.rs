@@ -1,17 +1,19 @@
-//! Slows writers down evenly while checkpoints fall behind them.
+//! Write throttling, which slows writers down smoothly when checkpoints can't keep up with them.
 //!
-//! A node refuses writes when its memtables or its log in memory are full. Refusals alone are unfair: a refused caller
-//! pauses, ever longer, while new writes take the room that a checkpoint frees. So in the last quarter below a bound,
-//! each tick admits only a share of the room that is left, and other writes wait in their order. The room settles where
-//! that share equals the rate of the checkpoints, which the node therefore need not measure.
+//! A node rejects writes when its memtables or in-memory Raft logs reach their limits. Rejection alone is unfair: a
+//! rejected client backs off for longer and longer, while new writes consume the memory that each checkpoint frees. So
+//! once less than a quarter of a limit is left, each tick only admits a fraction of the remaining budget, and other
+//! writes wait in FIFO order. The remaining budget converges to the point where that fraction matches the checkpoint
+//! throughput, so the node doesn't have to measure it.
 //!
-//! A few long writes would use up that room at once. So *bulk* writes wait in a lane of their own, and leave the last
-//! eighth below each bound to the others. A long write is bulk unless short writes have lately brought as many bytes.
-//! So a flood of short writes, which keeps a node within that eighth, can't starve long ones either.
+//! A few large writes would exhaust that budget immediately. *Bulk* writes therefore wait in a separate queue (*lane*),
+//! and leave the last eighth of each limit to ordinary writes. A large write counts as bulk unless small writes
+//! recently added up to at least as many bytes. This way, a flood of small writes that keeps the node within the last
+//! eighth can't starve large writes either.
 //!
-//! Invariant: the pacer only delays a request, as a network may, or refuses it before any replica has seen it. After
-//! [`WAIT_MICROS_MAX`], or when too many bytes wait, an ordinary write goes on to its replica, which takes or refuses
-//! it. A bulk write does so only if it fits.
+//! Invariant: the pacer either delays a request, as the network might, or rejects it before it reaches a replica. After
+//! [`WAIT_MICROS_MAX`], or when too many bytes are queued, an ordinary write is passed to its replica, which accepts or
+//! rejects it. A bulk write is only passed on if it fits.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -32,29 +34,32 @@ use crate::{
     },
 };
 
-/// The longest wait. It is well below the second after which a client sends a write again.
+/// Maximum time for which a write is throttled, in microseconds. It is well below the one second after which a client
+/// resends a write.
 const WAIT_MICROS_MAX: u64 = 400_000;
-/// Writes are admitted at the rate that would use up the room in this time.
+/// Throttled writes are admitted at the rate that would exhaust the remaining memory budget in this many microseconds.
 const HORIZON_MICROS: u64 = 400_000;
-/// A write of more bytes is long.
+/// Maximum size of a small write, in bytes. Larger writes may be throttled as bulk writes.
 const SMALL_WRITE_BYTES_MAX: usize = 8 * 1024;
-/// For so many ticks after a bulk write, the node expects more of them. That outlasts the pause of a refused client.
+/// Number of ticks after a bulk write during which the node expects more of them. This is longer than the backoff of a
+/// rejected client.
 const BULK_TICKS: u64 = 100;
 
-/// The writes that wait for room.
+/// Throttles writes while memory is scarce, by queueing them until checkpoints have freed enough.
 #[derive(Debug)]
 pub(super) struct Pacer {
     ordinary: Lane,
     bulk: Lane,
-    /// Bytes of short writes that no long write has matched yet, up to the size of the longest.
+    /// Credit in bytes that small writes earn, and that a large write can spend to avoid being treated as bulk. It is
+    /// capped at the size of the largest possible write.
     small_write_bytes: usize,
     bulk_ticks_left: u64,
-    /// Whether a tick or a checkpoint may have made room since the last look.
+    /// Whether a tick or a checkpoint may have freed budget since the queues were last checked.
     may_have_budget: bool,
     delayed_writes: u64,
 }
 
-/// The writes of one class that wait, and the bytes that this tick has admitted while room was scarce.
+/// The queue of throttled writes of one class, and the bytes admitted in the current tick while memory was scarce.
 #[derive(Debug)]
 struct Lane {
     class: WriteClass,
@@ -62,23 +67,24 @@ struct Lane {
     waiting_bytes: usize,
     admitted_bytes: usize,
     shards: BTreeMap<ShardId, ShardPace>,
-    /// Bytes of the bulk writes that this tick has let pass.
+    /// Total size of the bulk writes that were let through in the current tick, in bytes.
     passed_bytes: usize,
-    /// Those of this turn, which are in no log before its end.
+    /// Bytes of bulk writes per shard that were let through in the current event loop turn. They are not in a Raft log
+    /// until the turn ends.
     unproposed: BTreeMap<ShardId, usize>,
 }
 
 #[derive(Debug, Default)]
 struct ShardPace {
     admitted_bytes: usize,
-    /// Whether a write waits, which later ones must not overtake.
+    /// Whether a write for the shard is queued, which later writes must not overtake.
     has_waiting: bool,
 }
 
 #[derive(Debug)]
 struct DelayedWrite {
     request: Request,
-    /// The end of its wait, on the steady clock.
+    /// The steady clock time at which the write stops waiting.
     until: Time,
 }
 
@@ -96,7 +102,8 @@ impl Default for Pacer {
 }
 
 impl Pacer {
-    /// The class in which a new request must wait; `None` if it may go to its replica now.
+    /// Returns the class of the queue in which a new request must wait, or `None` if it can be submitted to its replica
+    /// immediately.
     #[inline]
     pub(super) fn delay_class(
         &mut self,
@@ -141,12 +148,12 @@ impl Pacer {
         }
     }
 
-    /// Keeps a write that was not admitted.
+    /// Queues a write that was not admitted.
     pub(super) fn delay(&mut self, request: Request, class: WriteClass, node: &NodeEnvironment) {
         point!(WriteDelayed);
         self.delayed_writes += 1;
 
-        // A bulk write that has no time to wait gets its refusal in this turn.
+        // A bulk write that has no time to wait is rejected in this turn.
         let micros = wait_micros(&request, node);
         self.may_have_budget |= micros == 0;
         self.lane(class).push(DelayedWrite { request, until: node.clock.steady().plus_micros(micros) });
@@ -159,17 +166,18 @@ impl Pacer {
         self.may_have_budget = true;
     }
 
-    /// The checkpoint thread has ended a job, which may have freed a memtable or some log.
+    /// Records that the checkpoint thread finished a job, which may have freed a memtable or Raft log entries.
     pub(super) fn record_checkpoint(&mut self) {
         self.may_have_budget = true;
     }
 
-    /// Whether the node has to keep room for bulk writes.
+    /// Checks whether the node received a bulk write recently, and so must keep memory available for more.
     pub(super) fn expects_bulk(&self) -> bool {
         self.bulk_ticks_left > 0
     }
 
-    /// After the inputs of a turn: takes out the writes that go on now, and refuses bulk writes that can't wait.
+    /// Dequeues and returns the throttled writes that can proceed, and rejects the bulk writes that can't wait any
+    /// longer. Called after a turn's inputs were dispatched.
     pub(super) fn release(
         &mut self,
         replicas: &Replicas,
@@ -179,13 +187,14 @@ impl Pacer {
         let mut released = Vec::new();
         let may_have_budget = std::mem::take(&mut self.may_have_budget) || node.pressure.is_degraded();
 
-        // All may be for one shard, and raft must be able to take them at once. Ordinary writes get those bytes first.
+        // Limit the queued bytes, because all writes may be for one shard and Raft must be able to accept them
+        // together. Ordinary writes get their share of the limit first.
         let mut bytes_max = node.settings.uncommitted_bytes_max / 2;
         for lane in [&mut self.ordinary, &mut self.bulk] {
             let has_shed = lane.waiting_bytes > bytes_max;
             lane.shed(bytes_max, replicas, node, &mut released, outputs);
 
-            // Other turns skip the queue, so that its length does not add to their cost.
+            // Only scan the queue when something may have changed, so that a long queue doesn't slow down every turn.
             if may_have_budget || (has_shed && lane.waiting.is_empty()) {
                 lane.release(replicas, node, &mut released, outputs);
             }
@@ -197,19 +206,20 @@ impl Pacer {
         released
     }
 
-    /// The clock went back: deadlines stay as far away as they were.
+    /// Adjusts the deadlines of queued writes after the clock jumped back by `micros`, so that they keep their
+    /// remaining time.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         for DelayedWrite { request, .. } in self.ordinary.waiting.iter_mut().chain(&mut self.bulk.waiting) {
             request.deadline = request.deadline.minus_micros(micros);
         }
     }
 
-    /// Whether this turn must call [`Self::release`].
+    /// Checks whether [`Self::release`] must be called in the current turn.
     pub(super) fn has_work(&self) -> bool {
         !self.ordinary.waiting.is_empty() || !self.bulk.waiting.is_empty() || !self.bulk.unproposed.is_empty()
     }
 
-    /// The number of writes that have waited since the start.
+    /// Returns the number of writes that were throttled since the node started.
     pub(super) fn delayed_writes(&self) -> u64 {
         self.delayed_writes
     }
@@ -241,8 +251,8 @@ impl Lane {
         self.shards.values_mut().for_each(|shard| shard.admitted_bytes = 0);
     }
 
-    /// Shortens the queue to so many bytes. The oldest write goes on if it fits. Otherwise it keeps its place, and the
-    /// newest leaves.
+    /// Shrinks the queue to at most `bytes_max` bytes. The oldest write is released if it fits. Otherwise it keeps its
+    /// place, and the newest write is removed instead.
     fn shed(
         &mut self,
         bytes_max: usize,
@@ -261,7 +271,7 @@ impl Lane {
         }
     }
 
-    /// Takes out the writes that have room or whose wait is over, the oldest first.
+    /// Dequeues the writes for which there is budget or whose maximum wait has elapsed, oldest first.
     fn release(
         &mut self,
         replicas: &Replicas,
@@ -281,7 +291,7 @@ impl Lane {
         }
     }
 
-    /// Returns a write that waits no longer, or refuses it if it does not fit.
+    /// Returns a dequeued write so that it can be submitted, or rejects it as overloaded if it does not fit.
     fn end_wait(
         &mut self,
         request: Request,
@@ -308,7 +318,7 @@ impl Lane {
         }
     }
 
-    /// Whether a write leaves the room alone that its class must not take.
+    /// Checks whether a write stays within the memory that its class may use. Ordinary writes always do.
     #[inline]
     fn fits(&self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         if self.class == WriteClass::Ordinary {
@@ -321,8 +331,8 @@ impl Lane {
             && leader.has_budget_for_bulk(unproposed, bytes_of(request), &node.settings)
     }
 
-    /// Charges a write to this tick's share of the room. False if that is spent. The last write may exceed the share,
-    /// so that none is too large.
+    /// Charges a write against the current tick's share of the memory budget. Returns false if the share is exhausted.
+    /// The last admitted write may exceed the share, so no write is ever too large to be admitted.
     fn charge_budget(&mut self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         let Some(leader) = paced_leader(request, replicas, node) else { return true };
         if !self.fits(request, replicas, node) {
@@ -347,14 +357,15 @@ impl Lane {
     }
 }
 
-/// The leader for whose room a write may wait. No checkpoint would help other callers, so they get their answer at once.
+/// Returns the local leader whose memory budget `request` may wait for. Returns `None` if this node doesn't lead the
+/// shard or is degraded, because no checkpoint would help and the request should get its response immediately.
 #[inline]
 fn paced_leader<'a>(request: &Request, replicas: &'a Replicas, node: &NodeEnvironment) -> Option<&'a Replica> {
     replicas.leading(request.shard).filter(|_| !node.pressure.is_degraded())
 }
 
-/// A renewal never waits, since its caller could lose a lock. Nor does a step of a transaction that has begun, which
-/// holds locks in other shards.
+/// Checks whether `operation` is subject to write throttling. TTL renewals are exempt because the client could lose a
+/// lock, and so are two-phase commit steps because their transaction holds locks in other shards.
 #[inline]
 fn is_paced(operation: &Operation) -> bool {
     match operation {
@@ -365,8 +376,8 @@ fn is_paced(operation: &Operation) -> bool {
     }
 }
 
-/// The time for which a write may wait. It keeps half of its own time for its commit, and only the next tick notices
-/// that the wait is over.
+/// Returns how long a write may be throttled, in microseconds. Half of its remaining time is reserved for the commit,
+/// and one tick is subtracted because the end of the wait is only detected on the next tick.
 fn wait_micros(request: &Request, node: &NodeEnvironment) -> u64 {
     let left_micros = request.deadline.micros_since(node.clock.now());
     (left_micros / 2).min(WAIT_MICROS_MAX).saturating_sub(node.settings.tick_micros)
@@ -377,7 +388,8 @@ fn share_of_a_tick(budget_bytes: usize, settings: &Settings) -> usize {
     budget_bytes.div_ceil(ticks as usize)
 }
 
-/// The memory of a write while it waits, and about as much in log and memtable.
+/// Estimates the memory that a write uses while queued, in bytes. It takes about the same amount in the Raft log and
+/// the memtable.
 fn bytes_of(request: &Request) -> usize {
     const OVERHEAD_BYTES: usize = 128;
     OVERHEAD_BYTES + request.operation.bytes()

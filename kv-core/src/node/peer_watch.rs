@@ -1,4 +1,4 @@
-//! Tells the parts of a node when a peer is lost, and when the node itself is slow.
+//! Notifies a node's components when a peer is lost, and when the node itself becomes slow.
 
 use super::Node;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Node {
-    /// The connection to a peer whose build has this level was made, or is gone.
+    /// Handles a peer connecting with a build of the given feature `level`, or disconnecting if `level` is `None`.
     pub(super) fn handle_connection_change(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
         self.peers.update_connection(peer, level, self.environment.settings.level);
         if level.is_none() {
@@ -24,9 +24,10 @@ impl Node {
         }
     }
 
-    /// Elects other leaders in place of a peer, and stops waiting for its answers.
+    /// Handles the loss of a peer by starting elections for the shards that it led, and retrying the transaction steps
+    /// that were waiting for it.
     fn handle_peer_loss(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
-        // The simulator's older builds must wait for their timeouts, as the real ones do.
+        // When the simulator emulates older builds, they must wait for their timeouts like the real ones do.
         if self.environment.settings.level < Level::QUICK_ELECTIONS {
             return;
         }
@@ -40,16 +41,16 @@ impl Node {
         coordinator.retry_due_steps(&mut shards, &mut cx);
     }
 
-    /// Whether a peer leads a shard of this node.
+    /// Checks whether `peer` leads any shard that this node has a replica of.
     fn follows(&self, peer: NodeId) -> bool {
         self.replicas.iter().any(|replica| replica.leader() == Some(peer))
     }
 
-    /// Each tick: loses the leaders that have fallen silent, and pings the partners when that is due.
+    /// Marks leaders that became unresponsive as lost, and pings the node's partners when due. Called on every tick.
     pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
         for peer in self.environment.health.tick(&self.environment.settings) {
             self.pings.forget(peer);
-            // Only a leader owes heartbeats. Any other peer may just have nothing to say.
+            // Only leaders are expected to send heartbeats. Any other peer may simply be idle.
             if self.follows(peer) {
                 self.handle_peer_loss(peer, LossCause::Silence, outputs);
             }
@@ -65,7 +66,7 @@ impl Node {
     fn update_slowness(&mut self, outputs: &mut Vec<Output>) {
         let reason = self.pings.slow_reason();
         if self.environment.pressure.set_slow(reason.is_some()) {
-            // A quiescent leader would not notice that it has to hand over.
+            // Wake the replicas, because a quiescent leader would not notice that it has to transfer leadership.
             self.replicas.wake_all(|_| {});
             outputs.push(Output::Notice(reason.map_or(Notice::Recovered, Notice::Slow)));
         }

@@ -1,7 +1,8 @@
-//! Replicas that come and go, and their files before the log knows of them and after it has given them up.
+//! Creates and removes replicas, and manages their files before the creation is in the WAL and after the removal is.
 //!
-//! A replica comes by a split, or because the leader of its group requests it and the map names it for this node. It
-//! goes in one way: the map lists it as removed. That it is missing somewhere proves nothing.
+//! A replica is created either by a shard split, or when its Raft group's leader requests it and the shard map assigns
+//! it to this node. A replica is only removed when the shard map explicitly lists it as removed. Merely being absent
+//! from a map or configuration is not sufficient.
 //!
 //! ```text
 //! request -> old files are deleted --+                                  +-> tombstone is synced -> files are deleted
@@ -9,8 +10,8 @@
 //! split   -> files are copied -------+
 //! ```
 //!
-//! Invariant: a replica's tombstone is synced before anything of it is deleted. A replica with a tombstone is never
-//! created again: it would have forgotten its votes.
+//! Invariant: a replica's tombstone is synced before any of its data is deleted. A replica with a tombstone is never
+//! recreated, because it would have lost its Raft votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,47 +36,50 @@ use crate::{
     },
 };
 
-/// The replicas that this node is about to have, or has had.
+/// Tracks the replicas that are being created on this node or were removed from it, and schedules the deletion of their
+/// files.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaLifecycle {
-    /// New replicas, with their first configurations. Each is created once the disk has nothing left of it.
+    /// The replicas waiting to be created, each with its shard and initial Raft configuration. A replica is created
+    /// once any leftover files for it have been deleted.
     pending_creation: BTreeMap<ReplicaId, (ShardId, Configuration)>,
-    /// Replicas of split children whose files the checkpoint thread is copying.
+    /// The replicas of new split shards whose files the checkpoint thread is copying.
     copying: BTreeSet<ReplicaId>,
-    /// Replicas whose files are being deleted, although the log does not have them, with the number of jobs for that.
+    /// Number of deletion jobs in flight for each replica that is not in the WAL but may have files.
     deleting: BTreeMap<ReplicaId, u32>,
-    /// Replicas that were removed from this node for good.
+    /// The replicas that were permanently removed from this node.
     tombstones: BTreeSet<ReplicaId>,
-    /// Those of them whose files are deleted once this block is synced.
+    /// Removed replicas whose files can be deleted once the given WAL block, which contains the tombstone, is synced.
     pending_deletion: Vec<(BatchNumber, ReplicaId)>,
-    /// Removed replicas of which the log knows nothing, and whose files were deleted since the start. They may have had
-    /// some: a crash may have cut off their creation, but not the files that had come already.
+    /// Removed replicas that have no WAL record, and whose files this node has deleted since it started. Such a replica
+    /// may have had files, because a crash can lose the creation record while keeping files that were already received.
     unlogged: BTreeSet<ReplicaId>,
 }
 
 impl ReplicaLifecycle {
-    /// Begins with the tombstones of the log, and has their files deleted: a crash may have left some.
+    /// Loads the replica tombstones from the recovered WAL, and schedules the deletion of any files that a crash may
+    /// have left for those replicas.
     pub(crate) fn open(log: &Recovered, outputs: &mut Vec<Output>) -> Self {
         outputs.extend(log.tombstones.keys().copied().map(destroy));
         Self { tombstones: log.tombstones.keys().copied().collect(), ..Self::default() }
     }
 
-    /// Whether a replica is about to be created without a state, or files of it are being deleted.
+    /// Checks whether `replica` is waiting to be created as an empty replica, or its files are being deleted.
     pub(crate) fn is_pending(&self, replica: ReplicaId) -> bool {
         self.pending_creation.contains_key(&replica) || self.deleting.contains_key(&replica)
     }
 
-    /// Whether a replica was removed from this node for good.
+    /// Checks whether `replica` was permanently removed from this node.
     pub(crate) fn has_tombstone(&self, replica: ReplicaId) -> bool {
         self.tombstones.contains(&replica)
     }
 
-    /// Whether the checkpoint thread is copying files for the replica of a split child.
+    /// Checks whether the checkpoint thread is copying files for `replica` as part of a shard split.
     pub(crate) fn is_copying(&self, replica: ReplicaId) -> bool {
         self.copying.contains(&replica)
     }
 
-    /// Notes that such a copy begins; false if one is under way already.
+    /// Records that a shard split started copying files for `replica`. Returns false if a copy is already in progress.
     pub(crate) fn begin_copy(&mut self, replica: ReplicaId) -> bool {
         assert!(!self.has_tombstone(replica), "a removed replica gets no files again");
         assert!(!self.is_pending(replica), "no copy begins while a deletion could take its files");
@@ -87,8 +91,8 @@ impl ReplicaLifecycle {
         debug_assert!(was_copying, "the checkpoint thread ends each copy once");
     }
 
-    /// The leader of a group requests a replica. Returns false if the map here does not have the plan: it may be older
-    /// than that of the leader.
+    /// Handles a Raft leader's request to create a replica on this node. Returns false if the local shard map does not
+    /// include the replica or the sender, in which case it may be older than the leader's map.
     pub(crate) fn creation_requested(
         &mut self,
         from: NodeId,
@@ -98,8 +102,8 @@ impl ReplicaLifecycle {
         replicas: &Replicas,
         cx: &mut Context<'_>,
     ) -> bool {
-        // Only the map can justify a replica, so that no single peer can have this node create one. It must name the
-        // replica for this node, and the sender as a node of the same shard.
+        // Only the shard map can authorize a new replica, so that no single peer can make this node create one. The map
+        // must assign the replica to this node, and list the sender as a node of the same shard.
         let place = ReplicaPlace { replica, node: cx.node };
         let map = cx.map;
         let is_planned =
@@ -109,8 +113,8 @@ impl ReplicaLifecycle {
             return false;
         }
 
-        // The leader repeats its request until the replica answers, so one that exists, is being copied or was removed
-        // is passed over in silence.
+        // The leader resends its request until the replica responds, so silently ignore a request for a replica that
+        // already exists, is being copied or was removed.
         if !configuration.places().any(|known| known == place) || configuration.check().is_err() {
             refuse(from, Some(shard), MessageRefusal::InvalidReplicaCreation, cx.outputs);
         } else if replicas.get(shard).is_none() && !self.is_copying(replica) && !self.has_tombstone(replica) {
@@ -119,8 +123,9 @@ impl ReplicaLifecycle {
         true
     }
 
-    /// Begins to create a replica without a state, which it gets from a peer. A crash may have left files of it, but
-    /// not its creation in the log. They go first: the log would contradict them.
+    /// Starts creating an empty replica, which will receive its state from a peer. A crash may have left files for the
+    /// replica without a creation record in the WAL. Those files are deleted first, because they would be inconsistent
+    /// with the new Raft log.
     pub(crate) fn create_empty(
         &mut self,
         shard: ShardId,
@@ -135,25 +140,26 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Deletes the files of a replica that the log does not have.
+    /// Schedules the deletion of the files of a replica that is not in the WAL.
     pub(crate) fn delete_files(&mut self, replica: ReplicaId, outputs: &mut Vec<Output>) {
         *self.deleting.entry(replica).or_default() += 1;
         outputs.push(destroy(replica));
     }
 
-    /// The checkpoint thread has deleted the files of a replica. If one is to come under that id, it is created now.
+    /// Handles the completion of a job that deleted a replica's files. If a replica with that id is waiting to be
+    /// created, it is created now.
     pub(crate) fn files_deleted(&mut self, replica: ReplicaId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         if let Some(left) = self.deleting.get_mut(&replica) {
             debug_assert!(*left > 0, "a replica counts as being cleared only while a job for that is under way");
             *left -= 1;
             if *left > 0 {
-                // Another deletion follows, and would take the new files.
+                // Another deletion is still pending, and would remove the new replica's files.
                 return;
             }
             self.deleting.remove(&replica);
         }
         let Some((shard, configuration)) = self.pending_creation.remove(&replica) else { return };
-        // The map may have changed during the deletion.
+        // The shard map may have changed during the deletion.
         let is_named = cx.map.replicas_of(shard).any(|place| place.replica == replica);
         let is_removed = self.has_tombstone(replica) || cx.map.map().members.removed.contains_key(&replica);
         if is_named && !is_removed && replicas.get(shard).is_none() {
@@ -164,14 +170,14 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Removes the replicas that the map lists as removed, and logs their tombstones.
+    /// Removes the replicas that the shard map lists as removed, and writes their tombstones to the WAL.
     pub(crate) fn remove_replicas(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let removed = replicas.iter().filter(|replica| replica.is_removed(cx.map));
         for (shard, replica) in removed.map(|replica| (replica.shard(), replica.id())).collect::<Vec<_>>() {
             point!(ReplicaRemoved);
             replicas.remove(shard, cx);
 
-            // The files stay until this block is synced: `synced` deletes them.
+            // Keep the files until this WAL block is synced, at which point `synced` deletes them.
             let block = cx.outbox.batcher.push(vec![Record::Tombstone { shard, replica }]);
             debug_assert!(
                 self.pending_deletion.last().is_none_or(|(last, _)| *last <= block),
@@ -183,8 +189,8 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// The log has synced a block: deletes the files of the replicas whose tombstones it holds. Any earlier, and a
-    /// crash would leave a log that names a replica whose files are gone.
+    /// Deletes the files of the replicas whose tombstones are durable now that WAL block `synced` is on disk. If they
+    /// were deleted earlier, a crash could leave a WAL that refers to a replica without files.
     pub(crate) fn synced(&mut self, synced: BatchNumber, outputs: &mut Vec<Output>) {
         self.pending_deletion.retain(|(block, replica)| {
             let is_synced = *block <= synced;
@@ -196,8 +202,8 @@ impl ReplicaLifecycle {
         });
     }
 
-    /// Tells the meta shard of groups whose replicas are others than those in the map, and of removed replicas that are
-    /// gone from this node.
+    /// Reports to the meta shard the Raft groups whose membership differs from the shard map, and the removed replicas
+    /// that no longer exist on this node.
     pub(crate) fn report(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         debug_assert!(view.level() >= Level::MEMBERS, "older builds can't read these reports");
         for shard in view.members().plans.keys().copied() {
@@ -223,8 +229,9 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// The replicas that the map lists as removed from this node and that are gone, or never came. One of which the log
-    /// knows nothing counts only after its files were deleted once.
+    /// Returns the replicas that the shard map lists as removed from this node, and that were either deleted or never
+    /// created. A replica without a WAL record is only returned after its files have been deleted once, which this
+    /// method schedules.
     fn find_gone(&mut self, replicas: &Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) -> Vec<ReplicaId> {
         let removed = view.members().removed.iter().filter(|(_, node)| **node == view.node);
         let is_gone = |replica: &ReplicaId| {
@@ -235,7 +242,8 @@ impl ReplicaLifecycle {
         };
         let gone = removed.map(|(replica, _)| *replica).filter(is_gone);
 
-        // The meta shard forgets a replica that is reported as gone, and nobody would delete its files afterwards.
+        // The meta shard stops tracking a replica once it is reported as gone, so leftover files would never be deleted
+        // afterwards.
         let (gone, unlogged): (Vec<_>, Vec<_>) =
             gone.partition(|replica| self.has_tombstone(*replica) || self.unlogged.contains(replica));
         for replica in unlogged {

@@ -1,15 +1,17 @@
-//! Keeps the node's map of the cluster up to date: the founding layout with what the meta shard has recorded since.
+//! Keeps the node's shard map up to date. The map is the bootstrap layout plus the changes that the meta shard has
+//! recorded since.
 //!
-//! A node with a live replica of the meta shard makes its map from that. All others ask the members in turn, every
-//! other time one that has a replica of the meta shard. So does a replica of the meta shard that hears of no leader:
-//! its group may have moved on without it. Nodes that are not on the map here are asked too, if they speak as members
-//! of a group. A node whose own description is not what the map says has it recorded.
+//! A node with a live meta shard replica builds its map from that replica. Other nodes poll the members round-robin,
+//! sending every other request to a node with a meta shard replica. A meta shard replica that has no contact with a
+//! leader also polls, because it may have been removed from its Raft group. Nodes that are not in the local map are
+//! polled too, if they send messages as members of a Raft group. If the map's description of this node is outdated, the
+//! node asks the meta shard to update it.
 //!
-//! Invariant: once members can change, a map is taken only from a node that had a replica of the meta shard as far as
-//! this node last knew, or if two nodes tell the same one. The former could write the meta shard's rows anyway.
+//! Invariant: once membership can change, a map is only accepted from a node that, according to the local map, has a
+//! meta shard replica, or if two nodes send the same map. A node with a meta shard replica could modify the map anyway.
 //!
-//! Invariant: the map is a hint for routing and decides nothing. The shard's own state decides whether it owns a key,
-//! when a write is applied and at every read.
+//! Invariant: the map is only a routing hint. Whether a shard owns a key is determined by the shard's own state, which
+//! is checked when a write is applied and on every read.
 
 use super::meta;
 use crate::{
@@ -30,40 +32,43 @@ use crate::{
     },
 };
 
-/// Ticks between two checks of whether map and description are up to date.
+/// The interval in ticks between checks that the shard map and this node's description in it are up to date.
 const MAP_TICKS: u64 = 20;
-/// The same while addresses are lacking on the map: without them no client finds the nodes.
+/// The interval in ticks between shard map updates while some node's client address is missing from the map. It is
+/// short because clients can't reach a node without that address.
 const INCOMPLETE_MAP_TICKS: u64 = 2;
 
-/// Nodes that are asked for a map although the map here does not have them.
+/// Maximum number of nodes that are polled for a shard map even though they are not in the local map.
 const UNKNOWN_NODES_MAX: usize = 4;
 
-/// The greatest version of a map that is taken: far above what the meta shard's revision reaches, so that a newer one
-/// is never shut out.
+/// The highest shard map version that is accepted from a peer. It is far above any revision that the meta shard can
+/// reach, so a genuinely newer map is never rejected.
 const VERSION_MAX: u64 = u64::MAX / 2;
 
-/// The search for a newer map. The map itself is lent to every replica, so it stands in the node's surroundings; the
-/// methods that may replace it return whether they have.
+/// Fetches and validates newer versions of the shard map. The map itself is shared with every replica, so it is stored
+/// in `NodeEnvironment`. Methods that may replace the map return whether they did.
 #[derive(Debug)]
 pub(crate) struct MapSync {
     initial_map: ShardMap,
     own: Option<NodeDescription>,
     ticks: u64,
-    /// A map of another node's, which nobody else has confirmed yet.
+    /// A newer shard map from an untrusted peer, along with that peer's id. It is kept until a second peer sends the
+    /// same map.
     unconfirmed: Option<(NodeId, ShardMap)>,
-    /// Nodes that are not on the map here, but speak as if they held replicas of the same shards. All nodes that the
-    /// map has may be gone.
+    /// Nodes that are not in the local shard map, but send messages as replicas of this node's shards. They are polled
+    /// too, because all nodes in the map may have left the cluster.
     unknown_nodes: Vec<NodeId>,
-    /// Something showed that there is a newer map.
+    /// Whether there is evidence of a newer shard map, which triggers a fetch on the next tick.
     is_outdated: bool,
-    /// Changes did not apply to the map here.
+    /// Whether the next request must fetch the full shard map, because a delta could not be applied.
     needs_whole: bool,
-    /// The number of requests for a map since the start.
+    /// Number of shard map requests since the node started, used to rotate through the peers.
     fetches: u64,
 }
 
 impl MapSync {
-    /// Also returns the map to begin with: the one that was stored last, if it can be one.
+    /// Creates the synchronizer, and returns it with the shard map to start from. That is `stored` if it is valid and
+    /// newer than `initial_map`, and otherwise `initial_map`.
     pub(crate) fn open(initial_map: ShardMap, stored: Option<ShardMap>) -> (Self, CheckedMap) {
         let first = CheckedMap::new(initial_map.clone()).expect("a founding record's layout is a map");
         let stored = stored.and_then(|map| CheckedMap::new(map).ok());
@@ -81,12 +86,13 @@ impl MapSync {
         (sync, map)
     }
 
-    /// Asks for a map at the next tick.
+    /// Schedules a shard map fetch for the next tick.
     pub(crate) fn fetch_soon(&mut self) {
         self.is_outdated = true;
     }
 
-    /// Asks for a map at the next tick, and from now on this node too.
+    /// Schedules a shard map fetch for the next tick, and adds `node` to the peers that are polled, even if it is not
+    /// in `map`.
     pub(crate) fn fetch_also_from(&mut self, node: NodeId, map: &CheckedMap) {
         self.fetch_soon();
         if map.node(node).is_none() && !self.unknown_nodes.contains(&node) {
@@ -95,13 +101,13 @@ impl MapSync {
         }
     }
 
-    /// The shell says how this node is reached.
+    /// Sets this node's description, including its addresses, to be published in the shard map.
     pub(crate) fn describe(&mut self, own: NodeDescription) {
         self.own = Some(own);
         self.ticks = 0;
     }
 
-    /// Has the node's description recorded, and asks for a newer map, when that is due.
+    /// Periodically publishes this node's description to the meta shard, and polls a peer for a newer shard map.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let is_lacking = view.map.map().nodes.iter().any(|node| node.client_address.is_empty());
         let interval = if is_lacking { INCOMPLETE_MAP_TICKS } else { MAP_TICKS };
@@ -111,7 +117,7 @@ impl MapSync {
             return;
         }
 
-        // The description is sent again until the map shows it, since nobody answers that message.
+        // This message is not acknowledged, so resend the description until it appears in the shard map.
         if let Some(own) = &self.own
             && view.map.node(view.node) != Some(own)
             && !propose_description(own, replicas)
@@ -119,8 +125,8 @@ impl MapSync {
             meta::send_to_leader(&PeerMessage::DescribeNode(own.clone()), replicas, view, outputs);
         }
 
-        // A replica of the meta shard that hears its leader brings new maps by itself. One that hears none may have
-        // been removed from its group, and would keep its old map for ever.
+        // A meta shard replica that is in contact with its leader receives new maps through replication. One without a
+        // leader may have been removed from its Raft group, and would keep its old map forever unless it polls.
         let has_meta = replicas.get(META_SHARD).is_some_and(|own| own.state().is_some() && own.has_leader_contact());
         if !has_meta && let Some(to) = self.next_source(view) {
             debug_assert_ne!(to, view.node, "a node asks only others for a map");
@@ -129,13 +135,14 @@ impl MapSync {
         }
     }
 
-    /// The node to ask next: every other time one with a replica of the meta shard.
+    /// Chooses the next node to poll for a shard map. At least every other request goes to a node with a meta shard
+    /// replica.
     fn next_source(&mut self, view: NodeView<'_>) -> Option<NodeId> {
         debug_assert!(self.unknown_nodes.len() <= UNKNOWN_NODES_MAX, "the strangers stay within their bound");
         self.fetches += 1;
 
-        // All nodes that held the meta shard on the map here may have given it up since. So every other request goes to
-        // any node.
+        // The meta shard may have moved off all the nodes listed in the local map, so every other request may go to any
+        // node.
         let mut nodes: Vec<NodeId> = match self.fetches % 2 {
             0 if view.level() > Level::FIRST || !self.unknown_nodes.is_empty() => {
                 view.nodes().chain(self.unknown_nodes.iter().copied()).collect()
@@ -147,7 +154,7 @@ impl MapSync {
         nodes.get(turn).copied()
     }
 
-    /// Makes the map anew if the state of the meta shard here has moved.
+    /// Rebuilds `map` if the local meta shard replica has a newer state. Returns whether the map was replaced.
     #[inline]
     #[must_use]
     pub(crate) fn follow_meta(&mut self, replicas: &Replicas, map: &mut CheckedMap) -> bool {
@@ -155,7 +162,8 @@ impl MapSync {
         newer.is_some_and(|state| self.install_map(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
-    /// Before members can change, the meta shard records only how nodes are reached.
+    /// Returns the bootstrap shard map, updated with the node descriptions in `meta`. Until membership can change,
+    /// those are all that the meta shard records.
     fn initial_map_as_of(&self, meta: &ShardState) -> ShardMap {
         let mut map = self.initial_map.clone();
         map.version = MapVersion(meta.revision().0);
@@ -178,7 +186,7 @@ impl MapSync {
         is_taken
     }
 
-    /// A peer sends its map, as changes of the one here.
+    /// Handles a peer's shard map, sent as a delta against the local one. Returns whether `map` was replaced.
     #[must_use]
     pub(crate) fn handle_map_changes(
         &mut self,
@@ -191,7 +199,7 @@ impl MapSync {
             return false;
         }
         let Some(received) = map.with_changes(changes) else {
-            // The changes don't fit the map here, so the next request asks for a whole map.
+            // The delta does not apply to the local map, so request the full map next time.
             self.needs_whole = true;
             return false;
         };
@@ -199,7 +207,8 @@ impl MapSync {
         self.handle_map(from, &received, map, outputs)
     }
 
-    /// A peer sends its map.
+    /// Validates a full shard map from a peer, and installs it if it is newer and trusted. Returns whether `map` was
+    /// replaced.
     #[must_use]
     pub(crate) fn handle_map(
         &mut self,
@@ -209,8 +218,9 @@ impl MapSync {
         outputs: &mut Vec<Output>,
     ) -> bool {
         self.needs_whole = false;
-        // Until members can change, a map can differ from that of the founding only in addresses, and only a node with
-        // the meta shard may send one. Later any layout is possible, so the sender must be trusted or confirmed.
+        // Until membership can change, a map can only differ from the bootstrap map in addresses, and only a node with
+        // a meta shard replica may send one. After that any layout is possible, so the sender must be trusted or the
+        // map confirmed by a second peer.
         let can_members_change = received.members.level >= Level::MEMBERS;
         let is_possible = (can_members_change || self.has_initial_layout(received))
             && received.version.0 <= VERSION_MAX
@@ -229,14 +239,16 @@ impl MapSync {
         false
     }
 
-    /// Whether a map differs from that of the founding only in how nodes are reached.
+    /// Checks whether `map` has the same shards and nodes as the bootstrap map, ignoring node details such as
+    /// addresses.
     fn has_initial_layout(&self, map: &ShardMap) -> bool {
         let identity = |node: &NodeDescription| (node.node, node.incarnation);
         map.shards == self.initial_map.shards
             && map.nodes.iter().map(identity).eq(self.initial_map.nodes.iter().map(identity))
     }
 
-    /// Whether a newer map may be taken from this peer. If not, it is kept until a second one tells the same.
+    /// Checks whether a newer shard map can be accepted from the peer `from`: the peer has a meta shard replica, or
+    /// another peer sent the same map. If not, the map is saved until a second peer confirms it.
     fn is_trusted(&mut self, from: NodeId, received: &ShardMap, map: &CheckedMap) -> bool {
         let has_meta = map.replicas_of(META_SHARD).any(|place| place.node == from);
         let is_confirmed = self.unconfirmed.as_ref().is_some_and(|(other, heard)| *other != from && heard == received);
@@ -248,7 +260,8 @@ impl MapSync {
     }
 }
 
-/// A peer asks for a newer map than the version that it has.
+/// Responds to a peer's request for a shard map newer than version `have`, with a delta if possible. Sends nothing if
+/// the local map is not newer.
 pub(crate) fn handle_map_request(from: NodeId, have: MapVersion, map: &CheckedMap, outputs: &mut Vec<Output>) {
     if map.map().version > have {
         let message = match map.changes_since(have) {
@@ -259,7 +272,7 @@ pub(crate) fn handle_map_request(from: NodeId, have: MapVersion, map: &CheckedMa
     }
 }
 
-/// A peer says how it is reached.
+/// Validates a peer's description of itself, such as its addresses, and proposes it if this node leads the meta shard.
 pub(crate) fn handle_description(
     from: NodeId,
     description: &NodeDescription,
@@ -268,7 +281,7 @@ pub(crate) fn handle_description(
     outputs: &mut Vec<Output>,
 ) {
     let texts = [&description.peer_address, &description.client_address, &description.zone];
-    // A node may describe only itself, and only as the incarnation that the map knows.
+    // A node may only describe itself, and its incarnation must match the one in the shard map.
     let is_honest = description.node == from
         && description.weight > 0
         && texts.iter().all(|text| text.len() <= ADDRESS_BYTES_MAX)
@@ -280,7 +293,8 @@ pub(crate) fn handle_description(
     }
 }
 
-/// Proposes a description if this node leads the meta shard; true if there is nothing more to do.
+/// Proposes a node description to the meta shard, unless it is already recorded. Returns false if this node is not the
+/// meta shard's leader.
 fn propose_description(description: &NodeDescription, replicas: &mut Replicas) -> bool {
     let Some(state) = replicas.get_mut(META_SHARD).filter(|replica| replica.leads()).and_then(|leader| leader.state())
     else {

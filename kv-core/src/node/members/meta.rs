@@ -1,6 +1,7 @@
-//! The way from a node to the meta shard: by its own replica if that leads, and else by a message to the leader.
+//! Helpers for sending commands to the meta shard: through the local replica if it is the leader, and otherwise as a
+//! message to the leader.
 //!
-//! Nobody waits for an answer. A node reports a fact again and again until its map shows it.
+//! These messages are not acknowledged. A node keeps resending a report until its shard map reflects it.
 
 use std::collections::BTreeMap;
 
@@ -23,23 +24,24 @@ use crate::{
     },
 };
 
-/// Whether this node leads the meta shard and has its state.
+/// Checks whether this node leads the meta shard and has loaded its state.
 pub(crate) fn is_led_here(replicas: &Replicas) -> bool {
     replicas.leading(META_SHARD).is_some_and(|replica| replica.state().is_some())
 }
 
-/// The nodes that have a replica of the meta shard, as far as the map knows.
+/// Returns the nodes that have a meta shard replica according to `map`.
 pub(super) fn nodes(map: &CheckedMap) -> impl Iterator<Item = NodeId> + '_ {
     map.row(META_SHARD).into_iter().flat_map(|row| row.replicas.iter().map(|place| place.node))
 }
 
-/// Proposes a change of the cluster.
+/// Proposes a cluster change to the meta shard, which this node must lead.
 pub(super) fn propose(command: ClusterCommand, replicas: &mut Replicas) {
     debug_assert!(is_led_here(replicas), "only the leader of the meta shard changes the cluster");
     replicas.queue(META_SHARD, Command::Cluster(Box::new(command)));
 }
 
-/// Sends a message to the leader of the meta shard if a replica here knows it, or else to all that may lead.
+/// Sends a message to the meta shard's leader. If no local replica knows the leader, the message goes to all other
+/// nodes with a meta shard replica.
 pub(super) fn send_to_leader(
     message: &PeerMessage,
     replicas: &Replicas,
@@ -52,7 +54,7 @@ pub(super) fn send_to_leader(
     outputs.extend(others.map(|to| Output::Send { to, message: message.clone() }));
 }
 
-/// Has the meta shard record a fact.
+/// Reports `fact` to the meta shard, by proposing it locally or sending it to the leader.
 pub(crate) fn report(fact: ClusterCommand, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
     if is_led_here(replicas) {
         propose(fact, replicas);
@@ -61,7 +63,8 @@ pub(crate) fn report(fact: ClusterCommand, replicas: &mut Replicas, view: NodeVi
     }
 }
 
-/// A peer reports a fact. It may speak only of itself and of shards that it holds.
+/// Handles a peer's report to the meta shard. A peer may only report about itself and about shards that it has a
+/// replica of.
 pub(crate) fn handle_report(
     from: NodeId,
     fact: ClusterCommand,
@@ -85,7 +88,8 @@ pub(crate) fn handle_report(
     }
 }
 
-/// The minutes in which nodes were silent, as far as a replica of the meta shard here has applied them.
+/// Returns each node's recent downtime as recorded in the local meta shard replica, or an empty map if there is no such
+/// replica.
 pub(super) fn silences(replicas: &Replicas) -> BTreeMap<NodeId, DowntimeHistory> {
     replicas.state(META_SHARD).map(|state| state.downtimes().clone()).unwrap_or_default()
 }

@@ -1,24 +1,24 @@
-//! The node as a member of its cluster: what it learns from the meta shard, and what it reports there.
+//! Cluster membership from one node's perspective: what the node learns from the meta shard, and what it reports to it.
 //!
-//! The meta shard is the cluster's record of nodes, shards and users. Every node follows that record, and reports the
-//! facts that only it can know. The node that leads the meta shard also plans the next changes.
+//! The meta shard stores the cluster's nodes, shards and users. Every node follows that metadata, and reports the facts
+//! that only it can observe. The node that leads the meta shard also plans the next changes.
 //!
-//! | at every node | |
+//! | on every node | responsibility |
 //! |---|---|
-//! | [`peers`] | which nodes it hears, and the levels of their builds |
-//! | [`pings`] | which of its partners are slow |
-//! | [`slowness`] | whether it is slow itself |
-//! | [`meta`] | the way to the meta shard |
-//! | [`map_sync`] | its map |
-//! | [`user_sync`] | its table of users |
-//! | [`setting_sync`] | the cluster's settings |
-//! | [`levels`] | the level of the cluster, of its shards and of its connections |
-//! | [`lifecycle`] | the replicas that come and go |
-//! | [`divisibility`] | whether a split would part the large shards that it leads |
-//! | **at the leader of the meta shard** | |
-//! | [`repair`] | which nodes are silent for good |
-//! | [`replacement`] | which members give way to an empty node at their address |
-//! | [`planning`] | which replicas move, and which shards split |
+//! | [`peers`] | tracks the connected peers and the feature levels of their builds |
+//! | [`pings`] | detects slow partners, the nodes with which this node shares a shard |
+//! | [`slowness`] | decides whether this node itself is slow |
+//! | [`meta`] | sends commands and reports to the meta shard |
+//! | [`map_sync`] | keeps the shard map up to date |
+//! | [`user_sync`] | keeps the user table up to date |
+//! | [`setting_sync`] | keeps the cluster settings up to date |
+//! | [`levels`] | manages the feature level of the cluster, its shards and its connections |
+//! | [`lifecycle`] | creates and removes replicas |
+//! | [`divisibility`] | checks whether a split would divide the large shards that this node leads |
+//! | **on the meta shard's leader** | |
+//! | [`repair`] | detects permanently failed nodes |
+//! | [`replacement`] | replaces a member with an empty node at the same address |
+//! | [`planning`] | decides which replicas to move and which shards to split |
 
 mod divisibility;
 pub(super) mod levels;

@@ -1,4 +1,4 @@
-//! The peers to which this node has a connection, and the levels of their builds.
+//! Tracks the peers that this node is connected to, and the feature levels of their builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,24 +14,25 @@ use crate::{
     turn::io::Operation,
 };
 
-/// Milliseconds after which a caller may try again while the nodes agree on a level.
+/// The retry delay suggested to clients while the nodes are agreeing on a feature level, in milliseconds.
 const RETRY_AGREEMENT_MS: u64 = 500;
 
-/// All that a node knows about its peers and their builds.
+/// The peers that a node is connected to, and the feature levels that their builds support.
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: NodeId,
     contacts: BTreeMap<NodeId, PeerConnection>,
-    /// A peer of a lower level than this build's has been met since the start.
+    /// Whether a peer with a lower feature level than this build's has connected since startup.
     has_seen_older_build: bool,
-    /// Silent nodes that a person has left out of the raise of the cluster's level.
+    /// Unreachable nodes that an operator is removing, and which therefore don't block an increase of the cluster's
+    /// feature level.
     excluded_from_upgrade: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct PeerConnection {
     level: Level,
-    /// Ticks for which the peer has been connected with this level.
+    /// Number of ticks for which the peer has been connected at its current feature level.
     ticks: u64,
 }
 
@@ -40,14 +41,15 @@ impl Peers {
         Self { own, contacts: BTreeMap::new(), has_seen_older_build: false, excluded_from_upgrade: BTreeSet::new() }
     }
 
-    /// A peer has connected with a build of this level, or has gone. `own_level` is that of this build.
+    /// Records that `peer` connected with a build of the given feature `level`, or disconnected if `level` is `None`.
+    /// `own_level` is the level of this node's build.
     pub(crate) fn update_connection(&mut self, peer: NodeId, level: Option<Level>, own_level: Level) {
         let known = self.contacts.remove(&peer);
         if let Some(level) = level {
             self.excluded_from_upgrade.remove(&peer);
             self.has_seen_older_build |= level < own_level;
 
-            // A peer that comes back with another build starts its count anew.
+            // Restart the count if the peer reconnects with a different feature level.
             let ticks = known.filter(|known| known.level == level).map_or(0, |known| known.ticks);
             self.contacts.insert(peer, PeerConnection { level, ticks });
         }
@@ -57,7 +59,7 @@ impl Peers {
         self.contacts.values_mut().for_each(|contact| contact.ticks += 1);
     }
 
-    /// Whether there is a connection to a node. A node hears itself.
+    /// Checks whether this node is connected to `node`. A node always counts as connected to itself.
     pub(crate) fn is_connected(&self, node: NodeId) -> bool {
         node == self.own || self.contacts.contains_key(&node)
     }
@@ -70,7 +72,8 @@ impl Peers {
         self.contacts.get(&peer).map(|contact| contact.level)
     }
 
-    /// The lowest level of the members' builds, if all answer, and have run them for a while if one of them was older.
+    /// Returns the highest feature level that all members' builds support. Returns `None` if a member is disconnected,
+    /// or if an older build was seen and some peer has not yet run its current build for `raise_ticks`.
     pub(super) fn agreed_level(&self, view: NodeView<'_>) -> Option<Level> {
         debug_assert!(
             self.excluded_from_upgrade.iter().all(|node| !self.contacts.contains_key(node)),
@@ -78,8 +81,8 @@ impl Peers {
         );
         let mut others = view.peers().filter(|node| !self.excluded_from_upgrade.contains(node));
 
-        // During a rolling upgrade an operator may still want to go back, and a raise would forbid that. So once an
-        // older build was met, each peer must have run the new one for a while.
+        // During a rolling upgrade the operator may still want to roll back, which raising the level would prevent. So
+        // once an older build was seen, require each peer to have run its new build for a while.
         others.try_fold(view.settings.level, |lowest, node| {
             let contact = self.contacts.get(&node)?;
             (!self.has_seen_older_build || contact.ticks >= view.settings.raise_ticks)
@@ -87,13 +90,15 @@ impl Peers {
         })
     }
 
-    /// Refuses an operation that needs a level for good, while peers are known to run an older build.
+    /// Rejects an operation with a non-retryable error if it requires a feature level that a connected peer's build
+    /// doesn't support.
     #[inline]
     pub(crate) fn check_operation(&self, operation: &Operation, map: &ShardMap) -> Result<(), Error> {
         if map.members.level >= Level::NEWEST { Ok(()) } else { self.check_level(operation.level(), map) }
     }
 
-    /// The same for anything that needs this level.
+    /// Returns an error if the cluster is below feature level `needed` and a connected peer's build doesn't support
+    /// that level.
     pub(crate) fn check_level(&self, needed: Level, map: &ShardMap) -> Result<(), Error> {
         if needed <= map.members.level {
             return Ok(());
@@ -107,10 +112,11 @@ impl Peers {
         }
     }
 
-    /// The error for a change of a cluster whose level does not let members change yet.
+    /// Returns the error for a cluster change that was requested before the cluster's feature level allows membership
+    /// changes.
     ///
-    /// The removal of a silent node has one effect all the same: if all shards can do without that node, the raise of
-    /// the level no longer waits for it. Otherwise a node that is lost for good would block its own removal.
+    /// A request to remove an unreachable node still has one effect: if every shard has a quorum without that node, it
+    /// no longer blocks the level increase. Otherwise a permanently lost node would block its own removal.
     pub(crate) fn refuse_change(&mut self, command: &ClusterCommand, view: NodeView<'_>) -> Error {
         debug_assert!(view.level() < Level::MEMBERS, "from this level on, the meta shard judges changes");
         let is_upgraded = |node: NodeId| node == self.own || self.level_of(node) >= Some(Level::MEMBERS);
@@ -119,7 +125,7 @@ impl Peers {
         };
         let mut older = names(view.nodes().filter(|node| !is_upgraded(*node)));
 
-        // The node is left out only if it is silent, and every shard has a majority of upgraded replicas without it.
+        // Only exclude the node if it is unreachable and every shard has a quorum of upgraded replicas without it.
         if let ClusterCommand::SetMemberState { node, member_state: Standing::Leaving } = command
             && !self.contacts.contains_key(node)
             && view.map.map().shards.iter().all(has_quorum)

@@ -1,11 +1,14 @@
-//! Measures this node's *partners*, the nodes with which it shares a shard, and tells each whether it is slow.
+//! Measures the latency of this node's *partners*, the nodes with which it shares a shard, and notifies each of whether
+//! it is slow.
 //!
-//! Partners judge a node, because a process that is throttled misses its own stalls. Every few ticks each node sends
-//! each partner a ping with its verdict. The partner's turn answers with the time of its last sync. So a round trip
-//! includes the partner's link and its wait for a CPU.
+//! Slowness is detected by a node's partners, because a throttled process can't observe its own stalls. Every few
+//! ticks, each node sends each partner a ping that says whether it considers the partner slow. The partner's event loop
+//! responds with the duration of its last WAL sync. The round-trip time therefore includes both the partner's network
+//! link and its wait for a CPU.
 //!
-//! A verdict compares one partner with the others, and demands a wide margin. A fixed limit would fit no two kinds of
-//! hardware, and a narrow margin would blame a different node every minute. [`SlowNodeState`] acts on the verdicts.
+//! A partner is only considered slow if it is slower than the other partners by a wide margin. No fixed threshold would
+//! suit all hardware, and a narrow margin would blame a different node every minute. [`SlowNodeState`] acts on the
+//! partners' votes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,43 +31,45 @@ use crate::{
     },
 };
 
-/// Ticks between two pings.
+/// The interval between pings to each partner node, in ticks.
 const PING_TICKS: u64 = 3;
-/// A verdict takes the medians of so many answers: those of four and a half seconds.
+/// Number of ping responses over which a partner's median latencies are computed. This covers 4.5 seconds by default.
 const SAMPLES: usize = 30;
-/// A slow partner takes more than so many times as long as the others.
+/// A partner node only counts as slow if its latency exceeds that of the other partners by more than this factor.
 const SLOW_FACTOR: u64 = 3;
-/// A sync that has ended longer ago says nothing about the disk.
+/// Maximum age of a WAL sync whose duration still reflects the disk's current speed, in microseconds.
 const SYNC_FRESH_MICROS: u64 = 1_000_000;
 
-/// The measurements of the partners, and their verdicts on this node.
+/// Latency measurements of this node's partners (the nodes with which it shares a shard), and their votes on whether
+/// this node is slow.
 #[derive(Debug, Default)]
 pub(crate) struct Pings {
     ticks: u64,
     partners: BTreeMap<NodeId, Partner>,
-    /// The map from which the partners were taken.
+    /// The version of the shard map from which the set of partners was computed.
     map_version: Option<MapVersion>,
-    /// The end of this node's last sync on the steady clock, and its length.
+    /// The steady clock time at which this node's last WAL sync finished, and the sync's duration in microseconds.
     last_sync: (Time, u64),
     slowness: SlowNodeState,
 }
 
 #[derive(Debug, Default)]
 struct Partner {
-    /// The oldest first.
+    /// The partner's most recent latency samples, oldest first.
     samples: VecDeque<Sample>,
-    /// Only the first answer after each ping counts. A node that wakes from a pause answers many pings at once.
+    /// Whether the latest ping is still unanswered. Only the first response after each ping is sampled, because a node
+    /// that resumes from a pause answers many pings in a burst.
     awaits_answer: bool,
-    /// Its last ping, and the tick at which that came.
+    /// The last ping received from the partner, and the tick at which it arrived.
     last_ping: Option<(Ping, u64)>,
-    /// It is in another site, so its verdicts on this node's delay don't count.
+    /// Whether the partner is in a distant site, in which case its reports that this node responds slowly are ignored.
     is_distant: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     round_trip_micros: u64,
-    /// 0 if the partner had nothing to sync.
+    /// The duration of the partner's last WAL sync in microseconds, or 0 if it had nothing to sync.
     sync_micros: u64,
 }
 
@@ -73,7 +78,8 @@ impl Partner {
         self.median(|sample| Some(sample.round_trip_micros))
     }
 
-    /// The newest round trips, sorted by their length. They show a change before the partner's median does.
+    /// Returns the most recent third of the round-trip times, sorted in ascending order. They reveal a change sooner
+    /// than the median of all samples does.
     fn recent_round_trips(&self) -> Vec<u64> {
         let recent = self.samples.iter().rev().take(SAMPLES / 3);
         let mut micros: Vec<u64> = recent.map(|sample| sample.round_trip_micros).collect();
@@ -89,12 +95,14 @@ impl Partner {
         self.last_ping.is_some_and(|(ping, _)| ping.slow_reason == Some(reason))
     }
 
-    /// An idle disk is not a fast one, so it has no median.
+    /// Returns the partner's median WAL sync duration in microseconds. Returns `None` for a mostly idle disk, since
+    /// being idle does not mean being fast.
     fn sync_micros(&self) -> Option<u64> {
         self.median(|sample| Some(sample.sync_micros).filter(|micros| *micros > 0))
     }
 
-    /// The median of a figure, if all samples are there, and most of them have it.
+    /// Returns the median of the values that `figure` extracts from the samples. Returns `None` unless the sample
+    /// window is full and more than half of the samples have a value.
     fn median(&self, figure: impl Fn(&Sample) -> Option<u64>) -> Option<u64> {
         let mut values: Vec<u64> = self.samples.iter().filter_map(figure).collect();
         values.sort_unstable();
@@ -103,56 +111,58 @@ impl Partner {
 }
 
 impl Pings {
-    /// The reason for which this node is slow, if it is.
+    /// Returns the reason why this node is considered slow, or `None` if it isn't.
     pub(crate) fn slow_reason(&self) -> Option<SlowReason> {
         self.slowness.reason()
     }
 
-    /// The median round trip to each partner that has answered for a few seconds, in microseconds.
+    /// Returns the median round-trip time in microseconds to each partner that has a full window of samples.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, u64)> {
         self.medians(Partner::round_trip_micros)
     }
 
-    /// The last ping of each partner that has lately sent one.
+    /// Returns the latest ping from each partner that sent one recently.
     pub(crate) fn recent(&self) -> Vec<(NodeId, Ping)> {
         self.partners.iter().filter_map(|(node, partner)| Some((*node, partner.last_ping?.0))).collect()
     }
 
-    /// Whether a partner's last answer told of a sync that takes an election timeout.
+    /// Checks whether the last response from `peer` reported a WAL sync that took at least an election timeout.
     pub(crate) fn has_stalled_log(&self, peer: NodeId, settings: &Settings) -> bool {
         let last = self.partners.get(&peer).and_then(|partner| partner.samples.back());
         last.is_some_and(|sample| sample.sync_micros >= settings.election_ticks.saturating_mul(settings.tick_micros))
     }
 
-    /// Notes the share of a core that the node's loop used in the last second.
+    /// Records the event loop's CPU usage over the last second, in thousandths of a core.
     pub(crate) fn record_cpu_usage(&mut self, thousandths: u32) {
         self.slowness.record_cpu_usage(thousandths);
     }
 
-    /// Notes a sync of the log that has just ended.
+    /// Records that a WAL sync just finished after `micros` microseconds.
     pub(crate) fn record_sync(&mut self, micros: u64, steady: Time) {
         self.last_sync = (steady, micros);
     }
 
-    /// Forgets a partner that is gone or silent. It may come back as another process.
+    /// Discards the measurements of a partner that disconnected or became unresponsive, because it may come back as a
+    /// different process.
     pub(crate) fn forget(&mut self, peer: NodeId) {
         self.partners.entry(peer).and_modify(|partner| *partner = Partner::default());
     }
 
-    /// Takes a partner's verdict, and answers it.
+    /// Records a partner's ping, which says whether it considers this node slow, and responds with this node's WAL sync
+    /// duration.
     pub(crate) fn handle_ping(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
         if let Some(partner) = self.partners.get_mut(&from) {
             partner.last_ping = Some((ping, self.ticks));
         }
 
-        // A stalled disk ends no sync, and would look idle. So the sync that is running counts too.
+        // A stalled disk never completes a sync and would look idle, so the sync in progress counts too.
         let (ended, micros) = self.last_sync;
         let last_micros = if cx.steady.micros_since(ended) <= SYNC_FRESH_MICROS { micros } else { 0 };
         let running_micros = cx.outbox.batcher.whole_ticks_in_flight().saturating_mul(cx.settings.tick_micros);
         cx.send(from, PeerMessage::Pong(Pong { sent: ping.sent, sync_micros: last_micros.max(running_micros) }));
     }
 
-    /// Takes a partner's answer.
+    /// Records a latency sample from a partner's response to a ping.
     pub(crate) fn handle_pong(&mut self, from: NodeId, pong: Pong, steady: Time) {
         let Some(partner) = self.partners.get_mut(&from).filter(|partner| partner.awaits_answer) else { return };
         partner.awaits_answer = false;
@@ -164,7 +174,8 @@ impl Pings {
         partner.samples.push_back(Sample { round_trip_micros, sync_micros: pong.sync_micros });
     }
 
-    /// Every few ticks: decides whether this node is slow, and pings its partners. Returns whether it did.
+    /// Every few ticks, re-evaluates whether this node is slow and pings its partners. Returns whether that happened on
+    /// this tick.
     pub(crate) fn tick(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_>) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
@@ -174,7 +185,7 @@ impl Pings {
 
         self.follow_map(view);
 
-        // A verdict expires, or a partner that has stopped pinging would keep this node slow for ever.
+        // Expire old votes. Otherwise a partner that stopped pinging would keep this node marked as slow forever.
         for partner in self.partners.values_mut() {
             partner.last_ping.take_if(|(_, came)| self.ticks - *came > view.settings.election_ticks);
         }
@@ -210,13 +221,14 @@ impl Pings {
         }
     }
 
-    /// Counts the partners' verdicts on this node.
+    /// Counts the partners that currently report this node as slow.
     fn count_slow_votes(&self, settings: &SettingSync, view: NodeView<'_>) -> SlowVotes {
         let told = self.partners.values().filter_map(|partner| partner.last_ping).map(|(ping, _)| ping);
         let near = self.partners.values().filter(|partner| !partner.is_distant);
         let delay = near.filter(|partner| partner.reports_slow(SlowReason::Delay)).count();
 
-        // The operator wants the leaders near the clients, however far that is from the other zones.
+        // Ignore delay votes in the leader zone. The operator wants the leaders near the clients, no matter how far
+        // that is from the other zones.
         let leader_zone = settings.of_cluster().get(Setting::LeaderZone);
         let is_in_leader_zone = leader_zone.is_some_and(|zone| zone == zone_hash(view.map.map().zone_of(view.node)));
 
@@ -228,26 +240,27 @@ impl Pings {
         }
     }
 
-    /// Finds the partners that call this node's answers late only because they are far away.
+    /// Marks the partners for which this node only appears slow because they are far away.
     ///
-    /// A slow link or CPU delays all of a node's round trips. If one is much shorter than that to the partner, the delay
-    /// lies between two sites, and the partner is no better off.
+    /// A slow link or CPU delays all of a node's round trips. If the round trip to some node is much shorter than that
+    /// to the partner, the latency lies between two sites, and the partner is no better off than this node.
     fn find_distant_partners(&mut self, margin_micros: u64) {
         let has_all_samples = self.partners.values().all(|partner| partner.samples.len() == SAMPLES);
         let recent = self.partners.values().map(Partner::recent_round_trips);
         let nearest = recent.filter_map(|micros| micros.get(micros.len() / 2).copied()).min().unwrap_or(u64::MAX);
 
         for partner in self.partners.values_mut() {
-            // Distance delays every round trip, whereas a lack of CPU time spares some.
+            // Use the shortest round trip, because distance delays every round trip, whereas CPU starvation only delays
+            // some.
             let shortest = partner.recent_round_trips().first().copied().unwrap_or(0);
-            // A site stays distant while the near partner restarts.
+            // Keep a distant partner marked as such while the nearby partner is restarting.
             let stays_distant = partner.is_distant && !has_all_samples;
             partner.is_distant = stays_distant || is_much_longer(shortest, nearest, margin_micros);
         }
     }
 
-    /// Syncs an empty block now and then while this node's disk or a partner's counts as slow. In an idle cluster there
-    /// would be no syncs to compare, and the disk would seem to have recovered.
+    /// Periodically syncs an empty WAL block while this node's disk or a partner's is considered slow. An idle cluster
+    /// would otherwise have no syncs to compare, and the slow disk would appear to have recovered.
     fn probe_disk(&self, margin_micros: u64, cx: &mut Context<'_>) {
         let (ended, _) = self.last_sync;
         if cx.steady.micros_since(ended) < SYNC_FRESH_MICROS / 2 || !cx.outbox.batcher.is_idle() {
@@ -268,7 +281,7 @@ impl Pings {
         let is_ineligible = cx.pressure.is_degraded() || self.slowness.reason().is_some();
         let takes_entries = !cx.pressure.must_transfer_immediately() && !cx.pressure.is_log_full();
 
-        // Each partner may lead a shard of this node, and so may the node itself.
+        // Divide the space evenly, because any partner may lead one of this node's shards, as may the node itself.
         let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
         let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
         let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
@@ -302,9 +315,10 @@ impl Pings {
     }
 }
 
-/// Whether a node's time exceeds the lower median of the other nodes' both threefold and by the margin.
+/// Checks whether the time of `node` exceeds the lower median of the other nodes' times both by more than `SLOW_FACTOR`
+/// and by more than `margin_micros`.
 fn is_outlier(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool {
-    // Nearly all times end here, which spares a large cluster the sorting.
+    // Almost all calls return here, which avoids the sort in a large cluster.
     let Some(&(_, own)) = times.iter().find(|(of, micros)| *of == node && *micros > margin_micros) else {
         return false;
     };

@@ -1,12 +1,11 @@
-//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_commands`]
-//! finds.
+//! Collects the planner's input on the meta shard's leader, and proposes the changes that [`next_commands`] returns.
 //!
-//! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these
-//! facts: a new leader has heard them all a second later. Until then it plans no data on a node that has not told its
-//! room.
+//! Once per second, every node reports its free disk space and the sizes of the shards that it leads. These reports are
+//! not replicated, since a new leader receives all of them within a second. It places no data on a node until that node
+//! has reported its free space.
 //!
-//! Invariant: a shard is split for its size only if it has been too large for a minute, and only by a size that was
-//! measured for its present arc. A split can't be undone.
+//! Invariant: a shard is only split because of its size if it has been oversized for a minute, and only based on a size
+//! measured for its current arc. A split can't be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,43 +26,46 @@ use crate::{
     turn::{io::Output, message::PeerMessage},
 };
 
-/// Ticks between two reports of a node, and between two runs of the planner.
+/// The interval in ticks between a node's disk usage reports, and between planner runs.
 const PLAN_TICKS: u64 = 20;
 
-/// The reports of the nodes, at the leader of the meta shard.
+/// Sends this node's disk usage reports. On the meta shard's leader, it also collects all nodes' reports and runs the
+/// planner.
 #[derive(Debug, Default)]
 pub(crate) struct PlannerDriver {
     ticks: u64,
-    /// The number of nodes at the founding.
+    /// Number of nodes that the cluster was bootstrapped with.
     initial_members: usize,
-    /// Of the shards that this node leads itself.
+    /// Tracks which of the oversized shards led by this node can usefully be split.
     pub(crate) divisibility: Divisibility,
     free_space: BTreeMap<NodeId, u64>,
     sizes: BTreeMap<ShardId, ShardSize>,
-    /// Shards that are too large, with the tick since which they are.
+    /// The shards that exceed the split threshold, each with the tick at which it became oversized.
     oversized: BTreeMap<ShardId, u64>,
-    /// The map of the last run, if that changed no preferred leader. A change of a setting gives a new map too.
+    /// The shard map version used by the last planner run, if that run changed no preferred leaders. Changing a cluster
+    /// setting also produces a new map version.
     leaders_placed_in: Option<MapVersion>,
-    /// Shards for which an operator has requested a plan that the map may not show yet.
+    /// The shards for which an operator requested a placement plan that may not be in the shard map yet.
     requested: BTreeSet<ShardId>,
 }
 
-/// The changes that the cluster is about to make by itself, as the leader of the meta shard sees them.
+/// The automatic repairs, splits and leader changes that are pending in the cluster, as seen by the meta shard's
+/// leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlannerStatus {
-    /// The nodes that the leader does not hear, with their silent minutes within the last hour.
+    /// The nodes that the meta shard's leader can't reach, each with its minutes of downtime in the last hour.
     pub silent: Vec<(NodeId, u32)>,
-    /// The reason why no silent node is replaced for now.
+    /// The reason why unreachable nodes are currently not being replaced, if any.
     pub hold: Option<RepairHold>,
-    /// The size beyond which a shard is split; 0 for never.
+    /// The shard size in bytes above which a shard is split, or 0 to never split by size.
     pub split_bytes: u64,
-    /// The shards that are larger.
+    /// The shards that are larger than `split_bytes`.
     pub oversized: Vec<ShardId>,
-    /// Shards are split until there are so many.
+    /// The minimum shard count. The planner splits shards until it is reached.
     pub shards_min: usize,
-    /// Whether the leaders are gathered on few nodes.
+    /// Whether leaders are concentrated on a few nodes instead of spread across all of them.
     pub gathers_leaders: bool,
-    /// Whether preferred leaders may still change.
+    /// Whether the planner may still change some shards' preferred leaders.
     pub is_reordering: bool,
 }
 
@@ -72,7 +74,8 @@ impl PlannerDriver {
         Self { initial_members: record.members.len(), ..Self::default() }
     }
 
-    /// Reports this node's room and shards when that is due. At the leader of the meta shard, also runs the planner.
+    /// Periodically reports this node's free disk space and shard sizes. On the meta shard's leader, also runs the
+    /// planner.
     pub(crate) fn tick(
         &mut self,
         usable_free_bytes: u64,
@@ -93,8 +96,8 @@ impl PlannerDriver {
         let sizes = led.map(|leader| (leader.shard(), self.divisibility.size_to_report(leader, split_bytes, outputs)));
         let usage = DiskUsage { usable_free_bytes, shards: sizes.collect() };
         if !meta::is_led_here(replicas) {
-            // This node may lead the meta shard again later, and the reports that it holds would be outdated by then.
-            // Only the measurements of its own shards stay.
+            // Discard the collected reports, which would be stale if this node later leads the meta shard again. Only
+            // keep the measurements of its own shards.
             let divisibility = std::mem::take(&mut self.divisibility);
             *self = Self { initial_members: self.initial_members, divisibility, ..Self::default() };
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
@@ -117,8 +120,8 @@ impl PlannerDriver {
         };
         self.leaders_placed_in = (!commands.iter().any(reorders)).then_some(map.version);
 
-        // A plan leaves its row's epoch as it is. So the planner's plan would be applied behind an operator's, and
-        // replace it after the operator was told of its success.
+        // A plan does not change its shard's epoch. The planner's plan could therefore be applied after an operator's,
+        // and replace it even though the operator's request had already succeeded.
         if map_shows_all_requests(replicas, view) {
             self.requested.clear();
         }
@@ -129,7 +132,8 @@ impl PlannerDriver {
         }
     }
 
-    /// Notes an operator's command before it is proposed.
+    /// Records an operator's placement plan before it is proposed, so that the planner doesn't override it. Other
+    /// commands are ignored.
     pub(crate) fn record_request(&mut self, command: &ClusterCommand, map: &CheckedMap) {
         if let ClusterCommand::Plan { shard, .. } = command
             && map.row(*shard).is_some()
@@ -138,7 +142,8 @@ impl PlannerDriver {
         }
     }
 
-    /// Takes the report of a node. It counts only for shards of which the node has a replica.
+    /// Records a node's disk usage report if this node leads the meta shard. Shard sizes are only accepted for shards
+    /// that the sender has a replica of.
     pub(crate) fn handle_usage_report(
         &mut self,
         from: NodeId,
@@ -157,12 +162,12 @@ impl PlannerDriver {
     fn record_oversized(&mut self, view: NodeView<'_>) {
         let limit = view.settings.split_bytes;
         let is_oversized = |(shard, size): &(&ShardId, &ShardSize)| {
-            // A size from before the last split is that of both halves.
+            // A size measured before the last split includes both halves.
             let is_present = view.map.row(**shard).is_some_and(|row| row.arc == size.arc);
             limit > 0 && size.bytes > limit && is_present
         };
 
-        // A shard that stays too large keeps the tick at which it first was. One that shrinks in between starts anew.
+        // A shard that stays oversized keeps its original tick. If it shrinks in between, its timer restarts.
         let since = |(shard, _): (&ShardId, _)| (*shard, self.oversized.get(shard).copied().unwrap_or(self.ticks));
         self.oversized = self.sizes.iter().filter(is_oversized).map(since).collect();
     }
@@ -179,7 +184,7 @@ impl PlannerDriver {
         let silences = meta::silences(replicas);
         let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
-            // A node that has not reported yet counts as full, so that no data is planned on it.
+            // Treat a node that hasn't reported yet as full, so that no data is placed on it.
             free_space: view.nodes().map(|node| (node, self.free_space.get(&node).copied().unwrap_or(0))).collect(),
             bytes: self.sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
             oversized: self
@@ -201,8 +206,9 @@ impl PlannerDriver {
         }
     }
 
-    /// The number of shards that the nodes call for. A person has chosen the number for the nodes of the founding, and
-    /// a node that replaces a silent one adds nothing.
+    /// Returns the minimum shard count for the current number of nodes. It is 0 unless the cluster has grown since
+    /// bootstrap, because the operator chose the shard count for the initial nodes. Only reachable nodes are counted,
+    /// so replacing an unreachable node adds no shards.
     fn shards_min(&self, peers: &Peers, view: NodeView<'_>) -> usize {
         let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.is_connected(*node);
         let nodes = view.nodes().filter(serves).count();
@@ -210,7 +216,8 @@ impl PlannerDriver {
         if nodes > self.initial_members { wanted } else { 0 }
     }
 
-    /// `None` unless this node leads a cluster that can change.
+    /// Returns the planner's status, or `None` unless this node leads the meta shard and the cluster's level allows
+    /// membership changes.
     pub(crate) fn status(
         &self,
         hold: Option<RepairHold>,
@@ -239,7 +246,7 @@ impl PlannerDriver {
     }
 }
 
-/// Whether the meta shard has answered the commands of all callers, and the map has followed it.
+/// Checks whether the meta shard has no pending client commands and the shard map reflects its latest state.
 fn map_shows_all_requests(replicas: &Replicas, view: NodeView<'_>) -> bool {
     let has_followed = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
     has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_pending_commands())

@@ -1,13 +1,13 @@
-//! Finds nodes that are silent for good, so that their replicas are made anew on others.
+//! Detects permanently failed nodes, so that their replicas can be rebuilt on other nodes.
 //!
-//! Each node tells the leader of the meta shard which members it doesn't hear. A node counts as silent if a majority of
-//! those that answer doesn't hear it: so a single bad link kills nobody. The leader notes each minute in the meta
-//! shard's state, and the next leader goes on counting.
+//! Each node reports the members that it can't reach to the meta shard's leader. A node only counts as down (*silent*)
+//! if a majority of the reachable nodes can't reach it, so a single broken link never gets a node declared dead. The
+//! leader records each minute of downtime in the meta shard's state, which lets the next leader continue counting.
 //!
-//! A node that has been silent for `repair-minutes` of the last hour is dead. But nothing is done while so many nodes are
-//! silent that the network is the likelier cause: then people decide.
+//! A node that was down for `repair-minutes` of the last hour is declared dead. However, repairs are suspended if
+//! enough nodes are down that a network failure is the more likely cause. An operator then has to decide.
 //!
-//! All counts are of hosts, since their members share links and fail together.
+//! All counts are of hosts rather than nodes, because the members of a host share network links and fail together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,40 +23,42 @@ use crate::{
     turn::{io::Output, message::PeerMessage},
 };
 
-/// Ticks between two checks of who is silent.
+/// The interval between checks for unreachable nodes, in ticks.
 const CHECK_TICKS: u64 = 20;
-/// Ticks for which a peer's report about others counts.
+/// Number of ticks for which a peer's report of unreachable nodes remains valid.
 const REPORT_TICKS: u64 = 5 * CHECK_TICKS;
 
-/// All that the leader of the meta shard has heard about silent nodes.
+/// Detects failed nodes. Every node reports the peers that it can't reach, and the meta shard's leader aggregates the
+/// reports to declare nodes dead.
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetector {
     ticks: u64,
-    /// For each peer: the tick of its last report, and the members that it doesn't hear.
+    /// Each peer's latest report: the tick at which it arrived, and the members that the peer can't reach.
     reports: BTreeMap<NodeId, (u64, Vec<NodeId>)>,
-    /// Checks since the last minute was noted.
+    /// Number of reachability checks in the current minute.
     checks: u32,
-    /// In how many of them a node was silent.
+    /// For each node, the number of checks in the current minute in which it was unreachable.
     silent_checks: BTreeMap<NodeId, u32>,
-    /// The hold at the last check.
+    /// The reason why automatic repair was suspended as of the last check, if it was.
     hold: Option<RepairHold>,
 }
 
-/// The reason why no silent node is declared dead for now.
+/// The reason why unreachable nodes are currently not being declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairHold {
-    /// Another node is being replaced.
+    /// Another dead node is still being replaced.
     Replacing,
-    /// All nodes of a zone are silent.
+    /// All nodes in one zone are unreachable.
     ZoneSilent,
-    /// More than a fifth of the nodes are silent, and more than one.
+    /// More than one host, and more than a fifth of all hosts, are unreachable.
     ManySilent,
-    /// An administrator has paused repairs.
+    /// An administrator has paused automatic repairs.
     Paused,
 }
 
 impl FailureDetector {
-    /// Reports the members that this node doesn't hear, when that is due. At the leader of the meta shard, judges them.
+    /// Periodically reports the members that this node can't reach. On the meta shard's leader, evaluates the reports
+    /// instead, and declares nodes dead or recovered.
     pub(crate) fn tick(
         &mut self,
         dead_minutes: Option<u32>,
@@ -72,7 +74,7 @@ impl FailureDetector {
 
         let unreachable: Vec<NodeId> = view.nodes().filter(|node| !peers.is_connected(*node)).collect();
         if !meta::is_led_here(replicas) {
-            // Only the leader counts, so a node that has lost the leadership forgets its counts.
+            // Only the leader counts downtime, so reset the counters on a node that lost leadership.
             *self = Self { ticks: self.ticks, ..Self::default() };
             if !unreachable.is_empty() {
                 meta::send_to_leader(&PeerMessage::Unheard { nodes: unreachable }, replicas, view, outputs);
@@ -93,7 +95,7 @@ impl FailureDetector {
         self.update_member_states(&silent, dead_minutes, peers, replicas, view.map.map());
     }
 
-    /// A peer tells which members it doesn't hear.
+    /// Records a peer's report of the members that it can't reach, if this node leads the meta shard.
     pub(crate) fn handle_unreachable_report(&mut self, from: NodeId, nodes: Vec<NodeId>, replicas: &Replicas) {
         if meta::is_led_here(replicas) {
             self.reports.insert(from, (self.ticks, nodes));
@@ -104,13 +106,13 @@ impl FailureDetector {
         self.hold
     }
 
-    /// Those of the nodes that this one doesn't hear which a majority of the others doesn't hear either.
+    /// Returns the nodes in `unreachable` that a majority of the reachable hosts, including this one, can't reach.
     fn unreachable_by_majority(&mut self, own: NodeId, unreachable: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
         self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
         let hosts = &map.members.hosts;
 
-        // Witnesses are counted by host, since the members of a host share its links. This node is a witness against
-        // each node that it does not hear.
+        // Count witnesses by host, because the members of a host share its network links. This node is itself a witness
+        // for every node that it can't reach.
         let mut witnesses =
             BTreeMap::from_iter(unreachable.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
         let answering =
@@ -124,7 +126,8 @@ impl FailureDetector {
         witnesses.into_iter().filter(|(_, hosts)| 2 * hosts.len() > answering).map(|(node, _)| node).collect()
     }
 
-    /// Has the meta shard note which nodes were silent for most of the last minute, if any was in the last hour.
+    /// Proposes to record which nodes were unreachable for most of the last minute. Nothing is proposed if no node had
+    /// any downtime in the last hour.
     fn record_minute(&mut self, replicas: &mut Replicas) {
         let checks = std::mem::take(&mut self.checks);
         let silent_checks = std::mem::take(&mut self.silent_checks);
@@ -136,7 +139,7 @@ impl FailureDetector {
         }
     }
 
-    /// Declares a node dead, or back.
+    /// Proposes to mark a recovered node as alive, or to declare an unreachable node dead.
     fn update_member_states(
         &mut self,
         silent: &BTreeSet<NodeId>,
@@ -162,7 +165,8 @@ impl FailureDetector {
             Some(_) => hold(map, silent, dead),
         };
 
-        // A node that has come back goes first, and no hold applies to it. Each check changes one standing at most.
+        // Reviving a recovered node takes priority, and is not subject to holds. Each check changes at most one
+        // member's state.
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::MarkAlive { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {
@@ -176,8 +180,9 @@ impl FailureDetector {
     }
 }
 
-/// The reason why no silent node is declared dead for now. Nodes that were emptied before don't count. The node that is
-/// `next` does not wait for others of its host.
+/// Returns the reason why unreachable nodes must not be declared dead right now, if any. Nodes that no longer hold
+/// replicas are ignored. `next`, the next node to be declared dead, does not have to wait for the replacement of other
+/// members of its host.
 fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
     let hosts = &map.members.hosts;
     let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();
@@ -185,7 +190,7 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Opti
     let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holding.contains(&node.node)).collect();
     let is_silent = |node: &&&NodeDescription| silent.contains(&node.node);
 
-    // A shard without a majority keeps its dead replicas until a person recovers it.
+    // A shard without a quorum keeps its dead replicas until an operator recovers it.
     let answers = |row: &ShardRow| {
         2 * row.replicas.iter().filter(|place| !silent.contains(&place.node)).count() > row.replicas.len()
     };

@@ -1,10 +1,11 @@
-//! Lets an empty node take the place of the member at its address.
+//! Lets an empty node replace the member that had the same address.
 //!
-//! The node *claims* the address with each request to join. The leader of the meta shard then has the member removed, as
-//! an operator would, and admits the node under a new id.
+//! The new node *claims* the address with each of its join requests. The meta shard's leader then removes the old
+//! member, as an operator would, and admits the new node under a new id.
 //!
-//! Invariant: the leader replaces no member that it hears, and none of whose shards it hears less than a majority. The
-//! old disk may be all that can bring such a shard back. While repairs are paused, it replaces none.
+//! Invariant: the leader never replaces a member that it can reach, or one with a shard for which it can't reach a
+//! quorum. The member's old disk may be the only way to recover that shard. No member is replaced while repairs are
+//! paused.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +21,15 @@ use crate::{
     node::{environment::view::NodeView, replicas::Replicas},
 };
 
-/// Time for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
-/// before the leader has connected to a member.
+/// Minimum time for which a joining node must keep claiming a member's address, in microseconds. This guards against a
+/// delayed request from a node that no longer exists, and against the brief period before the leader has connected to a
+/// member.
 const CLAIM_MICROS_MIN: u64 = 3_000_000;
-/// Time after which a claim is forgotten.
+/// The time after which a claim on a member's address expires, in microseconds.
 const CLAIM_MICROS_MAX: u64 = 60_000_000;
 
-/// For each silent member: the directory that claims its address, and the microseconds since it began to.
+/// Pending claims on the addresses of unreachable members. Maps each member to the incarnation of the claiming data
+/// directory and the claim's age in microseconds.
 #[derive(Debug, Default)]
 pub(crate) struct AddressClaims(BTreeMap<NodeId, (Incarnation, u64)>);
 
@@ -38,8 +41,8 @@ impl AddressClaims {
         });
     }
 
-    /// Refuses a node until its claim has succeeded. The meta shard would give it a dead member's address at once, and
-    /// nobody would then remove that member.
+    /// Rejects a join request while the joining node has a pending claim on a dead member's address. The meta shard
+    /// would grant that address immediately, and the dead member would then never be removed.
     pub(crate) fn check_join(&self, command: &ClusterCommand, view: NodeView<'_>) -> Result<(), Error> {
         let ClusterCommand::Join(newcomer) = command else { return Ok(()) };
         let mut claimed = self.0.iter().filter(|(_, (by, _))| *by == newcomer.incarnation).map(|(member, _)| *member);
@@ -47,8 +50,8 @@ impl AddressClaims {
         dead.map_or(Ok(()), |member| Err(Error::invalid(NoChangeReason::AddressInUse(member).to_string())))
     }
 
-    /// Notes a claim, and has the member removed once that is safe. A claim during a pause of repairs is noted too, so that
-    /// [`Self::check_join`] keeps the node out.
+    /// Records a joining node's claim on a member's address, and proposes the member's removal once that is safe.
+    /// Claims are also recorded while repairs are paused, so that [`Self::check_join`] keeps rejecting the node.
     pub(crate) fn handle_claim(
         &mut self,
         by: &JoiningNode,
@@ -63,19 +66,19 @@ impl AddressClaims {
         }
 
         for node in map.nodes.iter().filter(|node| node.peer_address == by.peer_address).map(|node| node.node) {
-            // The wait starts anew when another directory claims the address.
+            // Restart the wait if a different data directory claims the address.
             let claim = self.0.entry(node).or_insert((by.incarnation, 0));
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
             let has_lasted = claim.1 >= CLAIM_MICROS_MIN;
 
-            // The old disk may be all that can bring back a shard without a majority, so the member stays while it has
-            // such a shard.
+            // Keep the member while one of its shards has no quorum, because its old disk may be the only way to
+            // recover that shard.
             let survives = |row: &ShardRow| {
                 2 * row.replicas.iter().filter(|place| peers.is_connected(place.node)).count() > row.replicas.len()
             };
-            // The whole host goes with its first member.
+            // Removing a host's first member removes the whole host, so check all of its members.
             let members = map.members.hosts.members(node);
             let is_held = |row: &&ShardRow| row.replicas.iter().any(|place| members.contains(&place.node));
             let can_be_rebuilt = map.shards.iter().filter(is_held).all(survives);
@@ -86,7 +89,8 @@ impl AddressClaims {
                 if view.level() >= Level::MEMBERS {
                     meta::propose(removal, replicas);
                 } else {
-                    // The level then rises without the member, and a later claim goes on.
+                    // This lets the cluster's level rise without the member, after which a later claim completes the
+                    // removal.
                     let _refused = peers.refuse_change(&removal, view);
                 }
             }

@@ -1,8 +1,9 @@
-//! Keeps the node's copy of the cluster's settings, and lays it over the node's own.
+//! Maintains the node's copy of the cluster settings, which override the node's local settings.
 //!
-//! A replica of the meta shard has them in its state. Its leader also answers each node's report, once a second, with
-//! them. So a node without such a replica goes by its own settings from its start until that answer. That can only
-//! affect its rate of moves, its log and its verdicts on slow nodes, since the leader of the meta shard alone acts on the others.
+//! A meta shard replica has the cluster settings in its state. The meta shard's leader also sends them in response to
+//! each node's disk usage report, once per second. A node without a meta shard replica therefore uses its local
+//! settings from startup until the first response. That can only affect its replica move rate, its logging and its
+//! detection of slow nodes, because the other settings are only used by the meta shard's leader.
 
 use super::meta;
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     turn::{io::Output, message::PeerMessage, settings::Settings},
 };
 
-/// The settings by which a node goes.
+/// A node's effective settings: the cluster-wide values, with the node's local values as a fallback.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SettingSync {
     own: ClusterSettings,
@@ -34,13 +35,14 @@ impl SettingSync {
         Self { own, cluster: ClusterSettings::default() }
     }
 
-    /// The values that the cluster has.
+    /// Returns the settings that are set cluster-wide.
     #[must_use]
     pub fn of_cluster(&self) -> &ClusterSettings {
         &self.cluster
     }
 
-    /// The cluster's value, or else the node's. Only the shell knows the node's own log level.
+    /// Returns the cluster-wide value of `setting`, falling back to the node's local value and then to 0. The node's
+    /// local log level is not available here, because only the shell (the IO layer around the core) has it.
     #[must_use]
     pub fn value(&self, setting: Setting) -> u64 {
         self.cluster.get(setting).or(self.own.get(setting)).unwrap_or(0)
@@ -50,31 +52,33 @@ impl SettingSync {
         self.value(Setting::Replication) as usize
     }
 
-    /// The silent minutes after which a node is dead; `None` while repairs are paused.
+    /// Returns the minutes of downtime after which a node is declared dead, or `None` while repairs are paused.
     pub(crate) fn dead_minutes(&self) -> Option<u32> {
         (self.value(Setting::RepairPaused) == 0).then(|| self.value(Setting::RepairMinutes) as u32)
     }
 
-    /// Whether no node may be replaced without a person.
+    /// Checks whether automatic repair is paused, so that only an operator can replace a node.
     pub(crate) fn is_repair_paused(&self) -> bool {
         self.dead_minutes().is_none()
     }
 
-    /// Takes the settings that a replica of the meta shard here has applied.
+    /// Applies the cluster settings from the local meta shard replica, if there is one and they are newer.
     pub(in crate::node) fn follow_meta(&mut self, replicas: &Replicas, settings: &mut Settings) {
         if let Some(state) = replicas.state(META_SHARD) {
             self.apply(&state.policy().settings, settings);
         }
     }
 
-    /// Answers the report of a node. A cluster below level 3 has no settings, so no older build gets the message.
+    /// Sends the cluster settings to `to` in response to its disk usage report. A cluster below level 3 has no
+    /// settings, so older builds never receive this message.
     pub(crate) fn send_settings(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.cluster.version() > 0 {
             outputs.push(Output::Send { to, message: PeerMessage::Settings(Box::new(self.cluster)) });
         }
     }
 
-    /// Takes such an answer, from a node that could write the settings anyway.
+    /// Applies the cluster settings received from a peer. They are only accepted from a node with a meta shard replica,
+    /// which could modify them anyway.
     pub(crate) fn handle_settings(
         &mut self,
         from: NodeId,

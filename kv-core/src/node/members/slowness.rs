@@ -1,49 +1,51 @@
-//! Decides whether this node is slow, by the verdicts of its partners.
+//! Decides whether this node is slow, based on the votes of its partners (the nodes with which it shares a shard).
 //!
-//! A node turns slow when more than half of its partners find it so. Nothing happens if all nodes are slow, or if one
-//! link of three is, which delays no commit. A slow node gives its leaderships away, and keeps its votes.
+//! A node becomes slow when more than half of its partners report it as slow. Nothing happens if all nodes are slow, or
+//! if one of three links is, since that delays no commits. A slow node transfers away its leaderships, but remains a
+//! Raft voter.
 //!
-//! The rules guard against leaderships that go back and forth:
+//! Two rules prevent leadership from flapping:
 //!
-//! - An overloaded node also answers late. If it gave its leaderships away, it would overload the next one. So late
-//!   answers begin no slowness while the node is busy, or while a partner can't lead.
-//! - The time to recover counts from the last bad sign, and doubles with each relapse.
+//! - An overloaded node also responds late, and transferring its leaderships would only overload the next node. Late
+//!   responses therefore don't make a node slow while it is busy, or while a partner is ineligible to lead.
+//! - The recovery period starts at the last majority of slow votes, and doubles with each relapse.
 //!
-//! A verdict needs a third node to compare with, and a slow disk shows only after writes. A node counts as busy while
-//! its loop uses over a third of a core. Bounded and stale reads may still reach a slow node.
+//! Detection needs a third node for comparison, and a slow disk is only detected after writes. A node counts as busy
+//! while its event loop uses more than a third of a core. Bounded and stale reads may still be routed to a slow node.
 
 use crate::{model::types::Time, turn::message::SlowReason};
 
-/// A node is slow for so long after the last majority of verdicts, unless it has relapsed.
+/// How long a node remains slow after a majority of its partners last reported it as slow, in microseconds. Relapses
+/// extend this period.
 const RECOVERY_MICROS: u64 = 15_000_000;
-/// Relapses double that time so often, which makes it 16 minutes.
+/// Maximum number of times that relapses double a slow node's recovery period, which caps the period at 16 minutes.
 const DOUBLINGS_MAX: u32 = 6;
-/// Slowness that begins so soon after the last one is a relapse.
+/// If a node becomes slow again within this many microseconds of recovering, it counts as a relapse.
 const RELAPSE_MICROS: u64 = 600_000_000;
-/// A loop that uses more than so many thousandths of a core is busy.
+/// The event loop's CPU usage above which a node counts as busy, in thousandths of a core.
 const BUSY_THOUSANDTHS: u32 = 333;
 
-/// The latest verdicts of a node's partners.
+/// A tally of the latest votes on whether this node is slow, cast by the nodes with which it shares a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowVotes {
-    /// All partners, including those that have said nothing.
+    /// Total number of partner nodes, including those that haven't voted.
     pub(super) partners: usize,
-    /// Those that find this node's disk slow.
+    /// Number of partner nodes that report this node's disk as slow.
     pub(super) disk: usize,
-    /// Those that find its answers late.
+    /// Number of partner nodes that report this node's responses as late.
     pub(super) delay: usize,
-    /// Whether any partner is unfit to lead.
+    /// Whether any partner node is ineligible to lead.
     pub(super) has_ineligible_partner: bool,
 }
 
-/// Whether this node is slow, and for how long it will be.
+/// Tracks whether this node is considered slow, and when it will recover.
 #[derive(Debug, Default)]
 pub(super) struct SlowNodeState {
     reason: Option<SlowReason>,
-    /// The end of the present or the last slowness, on the steady clock.
+    /// The steady clock time at which the current or most recent slow period ends.
     until: Option<Time>,
     doublings: u32,
-    /// The share of a core that the node's loop used in the last second.
+    /// The event loop's CPU usage over the last second, in thousandths of a core.
     busy_thousandths: u32,
 }
 
@@ -56,7 +58,7 @@ impl SlowNodeState {
         self.busy_thousandths = thousandths;
     }
 
-    /// Takes the partners' present verdicts.
+    /// Updates whether this node is slow, based on its partners' current votes.
     pub(super) fn update(&mut self, votes: SlowVotes, steady: Time) {
         let Some(reason) = self.majority_reason(votes) else {
             if self.until.is_some_and(|until| until <= steady) {
@@ -65,7 +67,7 @@ impl SlowNodeState {
             return;
         };
 
-        // Only the start of a slowness can be a relapse. Further verdicts during it move its end, and double nothing.
+        // Only the start of a slow period can be a relapse. More votes during the period extend it without doubling it.
         if self.reason.is_none() {
             let is_relapse = self.until.is_some_and(|ended| steady.micros_since(ended) < RELAPSE_MICROS);
             self.doublings = if is_relapse { DOUBLINGS_MAX.min(self.doublings + 1) } else { 0 };
@@ -74,15 +76,16 @@ impl SlowNodeState {
         self.until = Some(steady.plus_micros(RECOVERY_MICROS << self.doublings));
     }
 
-    /// Ends the slowness at once, and forgets all relapses.
+    /// Clears the slow state immediately, along with the history of relapses.
     pub(super) fn reset(&mut self) {
         *self = Self { busy_thousandths: self.busy_thousandths, ..Self::default() };
     }
 
-    /// The reason for which most partners find this node slow, if they do.
+    /// Returns the reason why a majority of the partners considers this node slow, or `None` if there is no such
+    /// majority.
     fn majority_reason(&self, votes: SlowVotes) -> Option<SlowReason> {
-        // An overloaded node answers late too, and its leaderships would only overload the next one. So late answers
-        // start no slowness then, although they prolong one.
+        // An overloaded node also responds late, and its leaderships would only overload the next node. Under possible
+        // overload, delay votes can therefore extend a slow period but not start one.
         let may_be_overloaded = votes.has_ineligible_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
         let delay = if may_be_overloaded && self.reason.is_none() { 0 } else { votes.delay };
 

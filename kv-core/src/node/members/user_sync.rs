@@ -1,14 +1,15 @@
-//! Brings the table of users to every node.
+//! Distributes the user table to every node.
 //!
-//! A replica of the meta shard reads it from its state. Nodes tell each other their versions: to all after a change, to
-//! a peer that connects, and else to one after the other. The node with the newer table then sends it. So a table also
-//! reaches a node that hears no replica of the meta shard. While authentication is off, nothing is sent.
+//! A meta shard replica reads the table from its own state. Nodes also gossip their table versions: to all peers after
+//! a change, to each peer that connects, and otherwise round-robin. The node with the newer table then sends it. A
+//! table therefore also reaches nodes that can't reach any meta shard replica. Nothing is sent while authentication is
+//! disabled.
 //!
-//! Invariant: a table is enforced at once. It is stored only after the log has synced a block of level 2, so a build
-//! that knows no users does not start where a table was confirmed.
+//! Invariant: a new table is enforced immediately, but is only stored after a level 2 WAL block has been synced. A
+//! build without authentication support therefore can't start from a directory in which a table was confirmed.
 //!
-//! Invariant: after a recovery the meta shard may have an older table than the nodes. Its leader restores the newer one
-//! before it takes another change of users, so that no revoked user comes back.
+//! Invariant: after a cluster recovery, the meta shard may have an older table than the nodes. Its leader restores the
+//! newer table before accepting any user change, so revoked users never regain access.
 
 use std::sync::Arc;
 
@@ -26,26 +27,26 @@ use crate::{
     turn::{Context, io::Output, message::PeerMessage},
 };
 
-/// Ticks between two messages with the version, each to another member.
+/// The interval in ticks at which the user table's version is gossiped, each time to the next peer.
 const GOSSIP_TICKS: u64 = 10;
 
-/// The node's table of users.
+/// Holds the node's copy of the user table, and keeps it in sync with the meta shard and the peers.
 #[derive(Debug)]
 pub(crate) struct UserSync {
-    /// `None` while authentication is off.
+    /// The user table that the node enforces, or `None` while authentication is disabled.
     users: Option<Arc<Users>>,
-    /// The block after whose sync the table is stored.
+    /// The WAL block that must be synced before the current user table is stored, if that is still pending.
     fence: Option<BatchNumber>,
     ticks: u64,
 }
 
 impl UserSync {
-    /// Begins with the table that was stored last.
+    /// Creates the synchronizer from the most recently stored user table, if any.
     pub(crate) fn new(users: Option<Arc<Users>>) -> Self {
         Self { users, fence: None, ticks: 0 }
     }
 
-    /// The table by which the node decides; `None` while authentication is off.
+    /// Returns the user table that the node enforces, or `None` while authentication is disabled.
     pub(crate) fn users(&self) -> Option<&Arc<Users>> {
         self.users.as_ref()
     }
@@ -54,7 +55,7 @@ impl UserSync {
         self.users.as_ref().map_or(0, |users| users.version())
     }
 
-    /// The log has synced this block.
+    /// Stores the user table if it was waiting for WAL block `number`, or an earlier one, to be synced.
     pub(crate) fn synced(&mut self, number: BatchNumber, outputs: &mut Vec<Output>) {
         if self.fence.take_if(|fence| *fence <= number).is_some() {
             debug_assert!(self.users.is_some(), "a table is enforced before it is stored");
@@ -62,14 +63,15 @@ impl UserSync {
         }
     }
 
-    /// Tells a peer the version, if authentication is on.
+    /// Sends the user table's version to the peer `to`, if authentication is enabled.
     pub(crate) fn send_version(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.users.is_some() {
             outputs.push(Output::Send { to, message: PeerMessage::UsersVersion(self.version()) });
         }
     }
 
-    /// Tells the next peer the version, and restores the table in the meta shard if that has an older one.
+    /// Periodically gossips the user table's version to the next peer. If this node leads the meta shard and that has
+    /// an older table, also proposes to restore the newer one.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         let Some(users) = self.users.clone() else { return };
         self.ticks += 1;
@@ -82,19 +84,20 @@ impl UserSync {
             self.send_version(peer, outputs);
         }
 
-        // After a recovery the meta shard may have an older table, in which revoked users are still valid.
+        // After a cluster recovery, the meta shard may have an older table in which revoked users are still valid.
         if self.leads_older_meta(replicas) {
             meta::propose(ClusterCommand::UserStore(Box::new(UserStoreCommand::Restore(users))), replicas);
         }
     }
 
-    /// The table in the state of the meta shard here, if it is newer than the node's.
+    /// Returns the local meta shard replica's user table, if it is newer than the one that the node enforces.
     #[inline]
     pub(crate) fn newer_in_meta<'a>(&self, replicas: &'a Replicas) -> Option<&'a Arc<Users>> {
         Some(&replicas.state(META_SHARD)?.user_store().users).filter(|users| self.is_newer(users))
     }
 
-    /// Takes that table. The leader of the meta shard tells all peers of it.
+    /// Adopts a user table from the local meta shard replica. The meta shard's leader also announces the new version to
+    /// all peers.
     pub(crate) fn take_from_meta(
         &mut self,
         users: &Arc<Users>,
@@ -108,26 +111,27 @@ impl UserSync {
         }
     }
 
-    /// A peer has told its version: the node with the newer table sends it.
+    /// Handles a peer's user table version. Sends the local table if it is newer, or prompts the peer to send its table
+    /// if that one is newer.
     pub(crate) fn handle_version(&self, from: NodeId, version: u64, replicas: &Replicas, outputs: &mut Vec<Output>) {
         let message = match &self.users {
             Some(users) if users.version() > version => {
                 PeerMessage::UsersTell { users: Arc::clone(users), is_current: is_meta_current(replicas) }
             }
-            // The peer has the newer table, and sends it when it hears this node's version.
+            // The peer has the newer table, and will send it on receiving this node's version.
             _ if version > self.version() => PeerMessage::UsersVersion(self.version()),
             _ => return,
         };
         outputs.push(Output::Send { to: from, message });
     }
 
-    /// Takes a table if it is newer. A node whose file was damaged does not know which version it has confirmed, so it
-    /// takes only a current one.
+    /// Adopts `users` if it is newer than the node's table. A node whose users file was corrupt doesn't know which
+    /// version it had confirmed, so it only accepts a table that is known to be current.
     pub(crate) fn take(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_newer(&users) && (is_current || !is_locked) {
-            // The empty block raises the log's level, and the table is stored only after its sync. So a build that
-            // knows no users refuses this directory, and never runs it without authentication.
+            // The empty block raises the WAL's feature level, and the table is only stored once that block is synced. A
+            // build without authentication support then rejects this directory, instead of serving it unauthenticated.
             cx.outbox.batcher.need_level(Level::MEMBERS);
             let fence = cx.outbox.batcher.push(Vec::new());
             debug_assert!(self.fence <= Some(fence), "a newer table waits for a block that is no earlier");
@@ -138,7 +142,8 @@ impl UserSync {
         }
     }
 
-    /// Holds a change of users back while the meta shard has an older table than this node.
+    /// Rejects a user change with a retryable error while this node leads the meta shard and has a newer user table
+    /// than the meta shard does.
     pub(crate) fn check_change(&self, command: &ClusterCommand, replicas: &Replicas) -> Result<(), Error> {
         if matches!(command, ClusterCommand::UserStore(_)) && self.leads_older_meta(replicas) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the meta shard does not have the newest users yet")
@@ -147,7 +152,8 @@ impl UserSync {
         Ok(())
     }
 
-    /// An older table is never taken: it could bring a revoked user back.
+    /// Checks whether `users` has authentication enabled and is newer than the node's table. An older table must never
+    /// be adopted, because it could restore a revoked user.
     fn is_newer(&self, users: &Users) -> bool {
         users.is_on() && users.version() > self.version()
     }
@@ -158,7 +164,8 @@ impl UserSync {
     }
 }
 
-/// Whether a replica of the meta shard here has applied all that its group has committed lately.
+/// Checks whether the local meta shard replica is in contact with its leader and has applied all recently committed
+/// entries.
 fn is_meta_current(replicas: &Replicas) -> bool {
     replicas.get(META_SHARD).is_some_and(|replica| replica.has_leader_contact() && replica.has_caught_up())
 }

@@ -1,13 +1,15 @@
-//! Divides the ring among the replicas that are kept.
+//! Divides the hash ring among the replicas that a cluster recovery keeps.
 //!
-//! The stored map and the kept replicas may each be from before or after a split. The replicas decide, since they have
-//! the data. The first position of a shard never changes, so each kept shard begins where it always did.
+//! The stored shard map and the kept replicas may each predate or postdate a split. The replicas take precedence,
+//! because they have the data. A shard's first ring position never changes, so each kept shard starts where it always
+//! did.
 //!
-//! - A shard that was split off goes on if a replica of it is left, whether or not the map names it.
-//! - Otherwise the shard before it takes the arc back, if it still has those records.
-//! - Otherwise the arc begins anew, empty.
+//! - A shard that was split off continues to exist if one of its replicas survives, whether or not it is in the map.
+//! - Otherwise, the preceding shard takes the arc back if it still has the arc's records.
+//! - Otherwise, the arc becomes an empty shard.
 //!
-//! Invariant: the arcs cover the ring exactly once, and no shard gets a position whose records it may have discarded.
+//! Invariant: the arcs cover the ring exactly once, and no shard is assigned a position whose records it may have
+//! discarded.
 
 use std::collections::BTreeMap;
 
@@ -23,18 +25,19 @@ use crate::{
     storage::log::record::{EntryKind, LogEntry},
 };
 
-/// The positions whose records a replica has at the end of its log.
+/// The ring positions for which a replica has the records, as of the end of its Raft log.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
-    /// Its own arc.
+    /// The range of the hash ring that the replica's shard owns.
     pub(super) arc: Arc,
-    /// The arcs of shards that were split off, and whose records it still keeps.
+    /// The arcs of the shards that were split off, for which the replica still retains the records.
     kept: BTreeMap<ShardId, Arc>,
-    /// All splits that it knows.
+    /// All shard splits that the replica has a record of.
     pub(super) splits: Vec<Split>,
 }
 
-/// The data of an entry, without the commands that concern neither arcs nor leaps of revisions.
+/// Returns an entry's data reduced to the commands that recovery planning needs, which are those that affect arcs or
+/// bump revisions.
 pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     let mut commands = commands(entry);
     commands.retain(|command| {
@@ -46,13 +49,14 @@ pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     if commands.is_empty() { Bytes::new() } else { encode_batch(&commands) }
 }
 
-/// An entry that does not decode changes no arc: it takes its replica out of service.
+/// Returns the commands in a Raft entry. An entry that can't be decoded yields none, because it takes its replica out
+/// of service instead of changing any arc.
 pub(super) fn commands(entry: &LogEntry) -> Vec<Command> {
     if entry.kind == EntryKind::Commands { decode_batch(&entry.data).unwrap_or_default() } else { Vec::new() }
 }
 
 impl Extent {
-    /// The extent of a state after further entries.
+    /// Computes the extent that results from applying `entries` to a state with the given arc and split children.
     pub(super) fn new<'a>(
         mut arc: Arc,
         split_children: &[SplitChild],
@@ -63,7 +67,8 @@ impl Extent {
         let mut splits: Vec<_> = split_children.iter().map(|split_child| split_child.split.clone()).collect();
         for command in entries.flat_map(commands) {
             match command {
-                // A split that was proposed twice cuts only once: the second time its position is outside the arc.
+                // A split that was proposed twice only takes effect once, because the second time its split point is
+                // outside the arc.
                 Command::Split(split) if arc.first < split.cut && split.cut <= arc.last => {
                     kept.insert(split.child, Arc { first: split.cut, ..arc });
                     arc.last = Position(split.cut.0 - 1);
@@ -81,7 +86,8 @@ impl Extent {
         Self { arc, kept, splits }
     }
 
-    /// The last position up to which it has all records.
+    /// Returns the last ring position up to which the replica has all records, including those retained for adjacent
+    /// split children.
     pub(super) fn last_complete_position(&self) -> Position {
         let mut last = self.arc.last;
         while let Some(next) =
@@ -93,7 +99,8 @@ impl Extent {
     }
 }
 
-/// The arcs of all shards after the recovery. A lost shard that the map does not name gets a number above `highest`.
+/// Computes the arc of every shard after the recovery. A lost shard that is not in `map` is assigned an id above
+/// `highest`.
 pub(super) fn divide_ring<'a>(
     map: &ShardMap,
     kept: impl Iterator<Item = (ShardId, &'a Extent)>,
@@ -107,8 +114,8 @@ pub(super) fn divide_ring<'a>(
     let mut next = Some(Position(0));
     while let Some(first) = next {
         let (shard, reach) = kept.get(&first).copied().unwrap_or_else(|| {
-            // No kept replica begins here, so this part of the ring begins anew. It keeps the number of its shard on
-            // the map only if it begins where that shard did.
+            // No kept replica starts here, so this part of the ring becomes an empty shard. It only reuses the shard id
+            // from the map if it starts at the same position as that shard.
             let (_, (shard, arc)) = mapped.range(first..).next().expect("the arcs of a checked map cover the ring");
             if arc.first == first {
                 return (*shard, arc.last);
@@ -117,7 +124,7 @@ pub(super) fn divide_ring<'a>(
             (highest, arc.last)
         });
 
-        // A shard that still has the records of a kept child gives way to that child.
+        // A kept child shard takes precedence over a parent that still has the child's records.
         let other = kept.range(first..=reach).map(|(begin, _)| *begin).find(|begin| *begin > first);
         let last = other.map_or(reach, |begin| Position(begin.0 - 1));
         arcs.insert(shard, Arc { first, last });

@@ -1,8 +1,8 @@
-//! A directory whose log is gone or damaged goes on from its checkpoints.
+//! Recovers a data directory from its checkpoints when its WAL is missing or corrupt.
 //!
-//! It gets a new log, in which each replica begins behind its newest whole checkpoint. A checkpoint holds only committed
-//! entries, so the replica then equals one that has lagged. But the node has forgotten its votes and acknowledgements,
-//! and counts for no majority.
+//! The directory gets a new WAL, in which each replica's Raft log starts after its newest intact checkpoint. A
+//! checkpoint only contains committed entries, so the replica is equivalent to one that is lagging. However, the node
+//! has lost its votes and acknowledgements, so it does not count towards any quorum.
 
 use std::collections::BTreeMap;
 
@@ -25,11 +25,12 @@ use crate::{
     },
 };
 
-/// Reads what is left of a node without its log, and changes nothing. `map` is the newest one of all directories.
-/// `read` is told after each part of a checkpoint how many bytes it had.
+/// Reads the surviving state of a node that lost its WAL, without modifying anything. `map` is the newest shard map
+/// found in any directory. `read` is a progress callback, called with the size in bytes of each checkpoint part that
+/// was read.
 ///
 /// # Errors
-/// If a disk fails.
+/// Fails on disk errors.
 pub fn read_checkpoints<F: FileDisk, L>(
     disks: &mut Disks<F, L>,
     record: &BootstrapRecord,
@@ -43,7 +44,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
     let mut damaged = BTreeMap::new();
     let mut skipped = BTreeMap::new();
 
-    // Only the map tells a replica's files from those of a removed replica, or of a split that was given up.
+    // Only the shard map can distinguish a live replica's files from those of a removed replica or an aborted split.
     for (shard, replica) in replicas_on(disks.node, newest) {
         let unlogged = RecoveredShard { replica, ..RecoveredShard::default() };
         let verified = verify_checkpoints(&mut disks.checkpoints, &unlogged, &mut read)?;
@@ -51,7 +52,8 @@ pub fn read_checkpoints<F: FileDisk, L>(
         let Some(footer) = verified.newest_intact else { continue };
         let Some(boundary) = boundary_of(&footer) else { continue };
 
-        // A copy that was prepared before a split's cut looks like the child's first state, but has no confirmation.
+        // A copy that was prepared before a split took effect looks like the child shard's first state, except that it
+        // is unconfirmed.
         let is_first_state = footer.header.terms == [(boundary.term, boundary.index)];
         if is_first_state && !is_confirmed(&mut disks.checkpoints, replica, &footer)? {
             reasons.push(format!("r{replica} has only a first checkpoint that was never confirmed"));
@@ -69,7 +71,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
     }
     skipped.retain(|_, reasons| !reasons.is_empty());
 
-    // The tombstones are lost too. Without them a start would create the replicas of the founding again.
+    // The tombstones were lost with the WAL. Without them, the node would recreate its bootstrap replicas at startup.
     let gone = replicas_on(disks.node, &initial_map).filter(|(_, replica)| !checkpoints.contains_key(replica));
     recovered.tombstones = gone.map(|(shard, replica)| (replica, shard)).collect();
 
@@ -87,7 +89,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
     })
 }
 
-/// The replicas that a map has placed or planned on a node.
+/// Returns the replicas that `map` places, or plans to place, on `node`.
 fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, ReplicaId)> {
     map.shards.iter().filter_map(move |row| {
         let plan = map.members.plans.get(&row.shard);
@@ -97,7 +99,7 @@ fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, R
     })
 }
 
-/// Replaces the remains of the log by the log that [`read_checkpoints`] has described.
+/// Replaces whatever remains of a node's WAL with a new one, containing the state that [`read_checkpoints`] returned.
 pub(super) fn rebuild_log<L: LogDisk>(
     survivor: &SurvivingNode,
     mut disk: L,
@@ -121,7 +123,8 @@ pub(super) fn rebuild_log<L: LogDisk>(
         records.push(Record::Create { shard, replica, hard_state, boundary });
     }
 
-    // One block has all replicas. So an interruption leaves a whole log, or an empty one that counts as lost again.
+    // Write all replicas in one block, so that an interruption leaves either a complete WAL or an empty one, which is
+    // treated as lost again.
     let mut log = Log::create(disk, settings.clone())?;
     log.append(&LogBatch { number: BatchNumber(0), records, level: Level::NEWEST, is_disk_full: false })?;
     Ok(log)

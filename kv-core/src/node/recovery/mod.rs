@@ -1,18 +1,19 @@
-//! Recovery of a cluster that has lost a majority for good, from the data directories that are left.
+//! Offline recovery of a cluster that has permanently lost its quorum, using the surviving data directories.
 //!
-//! For each shard the replica with the newest log is kept ([`Recovery::plan`]): the highest term of a last entry, then
-//! the highest index. Nothing is rewritten. Ordinary entries are appended to its log, in a term of their own, after
-//! which this replica alone votes, and a hard state that commits them ([`Recovery::records`]). All other replicas get
-//! tombstones, and the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
-//! [`arcs`] settles the splits that were under way.
+//! For each shard, recovery keeps the replica with the most up-to-date Raft log ([`Recovery::plan`]), comparing the
+//! term of the last entry and then its index. Nothing is rewritten. Instead, ordinary entries that make the replica the
+//! only voter are appended to its log in a new term, followed by a hard state that commits them
+//! ([`Recovery::records`]). All other replicas get tombstones, and the cluster creates new ones once it is running. A
+//! shard with no surviving replica is recreated empty. [`arcs`] resolves the splits that were in progress.
 //!
-//! All that was committed without the replica that is kept can be lost. And the uncommitted entries at the end of its
-//! log are committed now, among them writes whose callers were told that they did not happen.
+//! Any entries that were committed without the kept replica can be lost. Conversely, the uncommitted entries at the end
+//! of its log become committed, including writes that were reported to their clients as not applied.
 //!
-//! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has
-//! all that was committed. Older copies of directories, and lost or truncated logs, don't count for that.
+//! Invariant: a shard loses no data if a quorum of its voters survives, because the most up-to-date log in a quorum
+//! contains all committed entries. Outdated copies of directories, and directories with a lost or truncated WAL, don't
+//! count towards that quorum.
 //!
-//! [`execute_recovery`] does it on the disks, so that it can be interrupted at any time.
+//! [`execute_recovery`] applies the plan to the disks, and can safely be interrupted at any point.
 
 mod arcs;
 mod lost_log;
@@ -42,39 +43,43 @@ use crate::{
     storage::log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
 };
 
-/// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica
-/// accepts to be behind.
+/// The amount by which a cluster recovery bumps Raft terms. It is far more than the number of elections that the lost
+/// nodes could have held, and far less than the term gap that a new replica accepts.
 const TERM_BUMP: u64 = 1 << 24;
-/// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had
-/// come.
+/// If no usable clock is available, a lost shard restarts at this revision multiplied by the number of recoveries. The
+/// bump is large because the shard's last revision is unknown.
 const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
 
-/// The shard in the tombstones of replicas whose shard nobody knows any more.
+/// The placeholder shard id used in the tombstones of replicas whose shard is no longer known.
 const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
 
-/// The data directory of one node that is left.
+/// The contents of a surviving node's data directory, as input to a cluster recovery.
 #[derive(Clone, Debug)]
 pub struct SurvivingNode {
-    /// The node.
+    /// The id of the node that owns the data directory.
     pub node: NodeId,
-    /// The content of its log.
+    /// The contents of the node's WAL.
     pub recovered: Recovered,
-    /// The newest checkpoint of each replica of which all files are whole.
+    /// The footer of each replica's newest checkpoint whose files are all intact.
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
-    /// The [damaged checkpoints](crate::checkpoint::Verified::damaged) of each replica.
+    /// The paths of each replica's [corrupt checkpoints](crate::checkpoint::Verified::corrupt).
     pub damaged: BTreeMap<ReplicaId, Vec<String>>,
-    /// The replicas of which files are [skipped](crate::checkpoint::Verified::skipped), with the reasons.
+    /// The reasons why files were [skipped](crate::checkpoint::Verified::skipped), for each replica that has such
+    /// files.
     pub skipped: BTreeMap<ReplicaId, Vec<String>>,
-    /// The shards whose [logs are truncated](crate::checkpoint::Verified::is_log_truncated).
+    /// The shards whose [Raft logs were truncated](crate::checkpoint::Verified::is_log_truncated) because the disk lost
+    /// synced entries.
     pub truncated: BTreeSet<ShardId>,
-    /// The starts that the directory knows.
+    /// The history of node starts that is stored in the directory.
     pub starts: Starts,
-    /// Whether its log is gone or damaged, so that `recovered` only [describes its checkpoints](read_checkpoints).
+    /// Whether the node's WAL is missing or corrupt, in which case `recovered` was [reconstructed from its
+    /// checkpoints](read_checkpoints).
     pub has_lost_log: bool,
 }
 
 impl SurvivingNode {
-    /// The revision of a replica at the end of its log, without the writes since its checkpoint.
+    /// Returns a lower bound on a replica's revision at the end of its Raft log. It includes revision bumps since the
+    /// last checkpoint, but not ordinary writes.
     #[must_use]
     pub fn least_revision(&self, recovered: &RecoveredShard) -> u64 {
         let header = self.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
@@ -88,81 +93,84 @@ impl SurvivingNode {
     }
 }
 
-/// The future of a cluster of which these directories are left.
+/// A plan for recovering a cluster from its surviving data directories after quorum loss.
 #[derive(Clone, Debug)]
 pub struct Recovery {
-    /// All shards, ascending.
+    /// The recovery plan for each shard, sorted by shard id.
     pub shards: Vec<ShardRecovery>,
-    /// The nodes that the cluster goes on without.
+    /// The lost nodes, which the recovery removes from the cluster.
     pub lost: Vec<NodeId>,
-    /// Nodes whose directory is an older copy. It may lack entries that the node had.
+    /// The nodes whose data directory is an outdated copy, which may be missing entries that the node had.
     pub copies: Vec<NodeId>,
-    /// The map from which the cluster goes on.
+    /// The shard map with which the recovered cluster starts.
     pub map: ShardMap,
-    /// The replicas that a node may make by itself, or have files of, although its log has no record of them.
+    /// The replicas that a node might create automatically, or have files for, even if its WAL has no record of them.
+    /// Each is mapped to its shard.
     pub placed: BTreeMap<ReplicaPlace, ShardId>,
-    /// The number of shards at the founding.
+    /// Number of shards that the cluster was bootstrapped with.
     pub founded_shards: u32,
 }
 
-/// The future of one shard.
+/// The recovery plan for one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRecovery {
-    /// The shard.
+    /// The id of the shard being recovered.
     pub shard: ShardId,
-    /// The replica that goes on.
+    /// The replica that becomes the shard's only voter, and its node.
     pub place: ReplicaPlace,
-    /// What is left of the shard.
+    /// How much of the shard's data survived.
     pub left: Left,
 }
 
-/// What is left of a shard.
+/// Describes how much of a shard's data survives a cluster recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Left {
-    /// All that was ever committed.
+    /// Every entry that was ever committed in the shard survives.
     Everything {
-        /// Entries that may not have been committed, and are now.
+        /// Number of entries that may have been uncommitted, and that the recovery commits.
         undecided: u64,
     },
-    /// All up to the last entry of the replica that is kept. Later entries may have been committed without it.
+    /// The shard's data survives up to the kept replica's last entry. Later entries may have been committed without
+    /// that replica, and would be lost.
     UpTo {
-        /// The last entry.
+        /// The index of the kept replica's last Raft log entry.
         last: LogIndex,
-        /// Entries that may not have been committed, and are now.
+        /// Number of entries that may have been uncommitted, and that the recovery commits.
         undecided: u64,
-        /// How many voters are left.
+        /// Number of the shard's voters that survived with a complete Raft log.
         voters_left: usize,
-        /// How many there were.
+        /// Number of voters that the shard had before the recovery.
         voters: usize,
     },
-    /// Nothing: the shard begins anew, empty.
+    /// No usable replica survived, so the shard is recreated empty.
     Nothing,
 }
 
-/// A replica that may go on.
+/// A surviving replica that the recovery could keep for its shard.
 struct Candidate<'a> {
     place: ReplicaPlace,
     recovered: &'a RecoveredShard,
     configuration: Configuration,
-    /// Term and index of its last entry.
+    /// The term and index of the replica's last Raft log entry.
     last: (Term, LogIndex),
-    /// Whether the node's log, which all its shards share, has lost synced entries.
+    /// Whether the node's WAL, which all of its shards share, lost synced entries.
     may_miss_entries: bool,
-    /// `None` in the meta shard.
+    /// The ring positions for which the replica has records, or `None` for the meta shard.
     extent: Option<Extent>,
 }
 
 impl Candidate<'_> {
-    /// The candidate with the highest rank goes on. As in an election, the newest log wins and not the longest: a long
-    /// one of an old term may hold entries that a later leader has replaced.
+    /// Returns the candidate's rank. The recovery keeps the replica with the highest rank. As in a Raft election, the
+    /// most up-to-date log wins rather than the longest, because a long log from an old term may contain entries that a
+    /// later leader replaced.
     fn rank(&self) -> (Term, LogIndex) {
         self.last
     }
 }
 
 impl Recovery {
-    /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one
-    /// it is that of the founding.
+    /// Plans the recovery of every shard. `map` is the newest shard map stored in any of the directories. If there is
+    /// no valid map, the bootstrap layout is used.
     #[must_use]
     pub fn plan(record: &BootstrapRecord, map: Option<&ShardMap>, survivors: &[SurvivingNode]) -> Self {
         let initial_map = record.layout();
@@ -174,12 +182,13 @@ impl Recovery {
         let copies: Vec<NodeId> =
             survivors.iter().filter(|left| is_older_copy(left, survivors)).map(|left| left.node).collect();
 
-        // The lost nodes may have given out replica ids that no directory here knows, so new ids leap far ahead.
+        // The lost nodes may have allocated replica ids that no surviving directory contains, so start new ids far
+        // ahead.
         let mut next_replica = highest_replica(newest, survivors).0 + RECOVERY_BUMP / 2;
         let mut held: BTreeMap<NodeId, usize> = survivors.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
 
-        // The logs say which shards exist, not the map: it may be from before a split.
+        // Use the WALs to determine which shards exist, because the shard map may predate a split.
         let logged: BTreeSet<ShardId> =
             survivors.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
         let candidates: BTreeMap<_, _> =
@@ -187,7 +196,7 @@ impl Recovery {
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
 
-        // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
+        // An outdated copy of a directory may contain a shard whose arc another shard took back in an earlier recovery.
         let incarnation = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERM_BUMP);
         let all: Vec<_> = extents.collect();
         let extents = all.iter().copied().filter(|(shard, own)| {
@@ -204,7 +213,8 @@ impl Recovery {
         for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
             let (place, left) = match best(shard) {
                 Some(best) => (best.place, surviving_data_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
-                // Nothing is left of this shard. It begins anew on the node that has got the fewest shards so far.
+                // No replica of this shard survived. Recreate it on the node that has been assigned the fewest shards
+                // so far.
                 None => {
                     next_replica += 1;
                     let emptiest = held.iter().min_by_key(|(_, shards)| **shards).map(|(node, _)| *node);
@@ -218,8 +228,7 @@ impl Recovery {
 
         let map = map_after(newest, &shards, &arcs, is_left);
 
-        // Replicas that a log does not name yet get tombstones too, so all replicas that a map has placed are
-        // collected.
+        // Collect every replica that any map has placed, because those that are not yet in a WAL need tombstones too.
         let groups = initial_map.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
         let plans =
             newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
@@ -231,25 +240,27 @@ impl Recovery {
         Self { shards, lost, copies, map, placed, founded_shards: record.shards }
     }
 
-    /// Lets the map's version leap by the clock, and not by a constant. The revisions of all shards follow it.
+    /// Bumps the shard map's version according to the clock-based `bump`, instead of by a constant. The revision bumps
+    /// of all shards are derived from that version.
     #[must_use]
     pub fn at(mut self, bump: Leap) -> Self {
         self.map.version.0 = bump.past(self.map.version.0 - RECOVERY_BUMP);
-        // The clock's seconds put the rows above those of an earlier recovery from the same copy.
+        // Adding the clock's seconds makes the epochs higher than those of an earlier recovery from the same copy.
         let seconds = (bump.floor / 1_000_000).min(RECOVERY_BUMP / 2);
         self.map.shards.iter_mut().for_each(|row| row.epoch.0 += seconds);
         self
     }
 
-    /// The states of shards that begin anew on this node. Their files must be durable before any record is.
+    /// Returns the initial states of the shards that are recreated empty on `node`. Their files must be durable before
+    /// any WAL record is written.
     #[must_use]
     pub fn first_states(&self, node: NodeId) -> Vec<(ReplicaId, StateHeader)> {
         let anew = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
         anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// The state of a shard that begins anew. Its terms are above those of all earlier incarnations. Its first command
-    /// lets the revisions leap.
+    /// Returns the initial state of a shard that is recreated empty. Its term is higher than those of all earlier
+    /// incarnations of the shard. Its revision is bumped separately, by the first command in its log.
     #[must_use]
     pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
         let first = first_boundary(place, self.recoveries());
@@ -268,12 +279,12 @@ impl Recovery {
         }
     }
 
-    /// The number of recoveries, with this one.
+    /// Returns the number of recoveries that the cluster has been through, including this one.
     fn recoveries(&self) -> u64 {
         self.map.recoveries()
     }
 
-    /// The leap of a shard's revisions. `term` is the last one that its replica knew.
+    /// Computes the revision bump for `shard`. `term` is the last Raft term known to its kept replica.
     fn revision_bump_for(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
@@ -281,25 +292,28 @@ impl Recovery {
         }
 
         let step = if least_revision < floor {
-            // A replica takes the step if it is close to the floor. This step ends there too, but for the writes in the
-            // log. A longer one would pass the clock, and a later recovery from a copy would give lower revisions.
+            // A replica that is close to the floor adds the step instead of jumping. Choose a step that also lands on
+            // the floor, apart from the writes in the Raft log. A larger step would overtake the clock, and a later
+            // recovery from a copy would then produce lower revisions.
             (floor - least_revision).min(LEAP_MIN)
         } else {
-            // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
+            // Without a clock, an outdated copy of a directory must also add the bumps of the recoveries that it
+            // missed.
             let missed = self.recoveries().saturating_sub(term.0 / TERM_BUMP + 1);
             step + missed * RECOVERY_BUMP
         };
         Leap { floor, step }
     }
 
-    /// The arc of a shard; `None` for the meta shard.
+    /// Returns the range of the hash ring that `shard` owns after the recovery, or `None` for the meta shard.
     #[must_use]
     pub fn arc(&self, shard: ShardId) -> Option<Arc> {
         self.map.shards.iter().find(|row| row.shard == shard)?.arc
     }
 
-    /// The records for the log of a node, by shard: first those after which the kept replicas go on, then those that
-    /// remove all others.
+    /// Returns the records to append to a surviving node's WAL, in two batches that are each grouped by shard. The
+    /// first batch makes the kept replicas sole voters. The second removes all other replicas, and creates the shards
+    /// that start empty.
     #[must_use]
     pub fn records(&self, survivor: &SurvivingNode) -> [Vec<Vec<Record>>; 2] {
         let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);
@@ -316,8 +330,8 @@ impl Recovery {
             }
         }
 
-        // A map or the founding record names these replicas, but this log does not. Without a tombstone the node could
-        // create them after its start, beside the replica that is kept.
+        // These replicas are in a shard map or the bootstrap record, but not in this WAL. Without a tombstone, the node
+        // could create them after it starts, alongside the kept replica.
         let is_unwritten = |shard: ShardId, place: ReplicaPlace| {
             let log = &survivor.recovered;
             place.node == survivor.node
@@ -341,18 +355,19 @@ impl Recovery {
             let mut records = vec![creation_record(shard.shard, shard.place, self.recoveries())];
             records.append(&mut self.sole_voter_records(shard.shard, &begun, survivor));
 
-            // These records go with the second batch, behind the tombstones: the node may still have a replica of this
-            // shard that has no usable state.
+            // Put these records in the second batch, after the tombstones, because the node may still have a replica of
+            // this shard that has no usable state.
             removed.push(records);
         }
         [go_on, removed]
     }
 
-    /// The entries after which a replica alone votes, and the hard state that commits them.
+    /// Returns the Raft entries that make a replica its shard's only voter, followed by the hard state that commits
+    /// them.
     fn sole_voter_records(&self, shard: ShardId, recovered: &RecoveredShard, survivor: &SurvivingNode) -> Vec<Record> {
         let last = last_of(recovered);
         let known = recovered.hard_state.term.max(last.0);
-        // The random part keeps two recoveries of one copy from giving the same tokens to writes.
+        // The random component keeps two recoveries of the same copy from issuing the same write tokens.
         let term = Term(
             self.recoveries().max(known.0 / TERM_BUMP + 1) * TERM_BUMP
                 + Leap::behind(self.map.version.0).step % (TERM_BUMP / 2),
@@ -371,7 +386,8 @@ impl Recovery {
 
         let changes =
             changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node: survivor.node });
-        // raft reads a change from the context here. The data is for builds that propose one.
+        // The Raft layer reads a configuration change from the entry's context. The data field is only for builds that
+        // propose a change, so leave it empty.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
 
         let mut records: Vec<Record> = std::iter::once(commands)
@@ -386,7 +402,7 @@ impl Recovery {
     }
 }
 
-/// The replicas of a shard that have a state, and all entries above it.
+/// Returns the surviving replicas of `shard` that have a usable state and all the Raft entries that follow it.
 fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
     let initial = |node: NodeId, replica: ReplicaId| {
         let row = initial_map.shards.iter().find(|row| row.shard == shard);
@@ -394,7 +410,8 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
     };
 
     let candidate = |left: &'a SurvivingNode| {
-        // The entries of the recovery would lie below the checkpoint of a truncated log, and never be applied.
+        // Skip a truncated Raft log. The recovery's entries would have indexes below its checkpoint, and would never be
+        // applied.
         let recovered = left.recovered.shards.get(&shard).filter(|_| !left.truncated.contains(&shard))?;
         let place = ReplicaPlace { replica: recovered.replica, node: left.node };
         let begins_at = recovered.boundary.index;
@@ -404,8 +421,8 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
         let arc = header.map_or_else(|| initial_map.row(shard)?.arc, |header| header.arc);
         let later = recovered.entries.iter().filter(|entry| Some(entry.index) > checkpoint);
 
-        // A replica needs a state from which its log goes on: a checkpoint that is not below the boundary, or the
-        // founding's empty state if no entry was given up.
+        // A replica needs a state that its Raft log continues from: either a checkpoint at or after the log's
+        // truncation point, or the empty bootstrap state if the log was never truncated.
         let has_first = begins_at == LogIndex(1) && initial(left.node, recovered.replica);
         let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
         has_state.then(|| Candidate {
@@ -420,18 +437,19 @@ fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [Surviv
     survivors.iter().filter_map(candidate).collect()
 }
 
-/// Term and index of the last entry.
+/// Returns the term and index of a replica's last Raft log entry, or of the log's truncation point if it is empty.
 fn last_of(recovered: &RecoveredShard) -> (Term, LogIndex) {
     recovered.entries.last().map_or((recovered.boundary.term, recovered.boundary.index), |last| (last.term, last.index))
 }
 
-/// The group's replicas at the end of the log.
+/// Returns the Raft configuration as of the end of a replica's log.
 fn configuration_of(recovered: &RecoveredShard) -> Configuration {
     let changes = recovered.entries.iter().filter_map(|entry| change_of(&entry.context, entry.kind));
     changes.fold(recovered.boundary.configuration.clone(), |present, change| present.after(&change).unwrap_or(present))
 }
 
-/// Whether the node had used its directory since this copy was made, as far as the others know.
+/// Checks whether the directory `left` is an outdated copy, meaning that the surviving start histories show that the
+/// node ran again after the copy was made.
 fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
     let refuses = |other: &SurvivingNode| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
     left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
@@ -444,7 +462,7 @@ fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Cand
     let is_left = |replica: ReplicaId| {
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate))
     };
-    // The shard that had the rest of the arc may have taken writes.
+    // If the shard takes back part of the ring, the lost shard that owned that part may have accepted writes.
     let takes_back = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);
     if best.configuration.is_majority(is_left) && !takes_back {
         return Left::Everything { undecided };
@@ -454,7 +472,7 @@ fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Cand
     Left::UpTo { last: best.last.1, undecided, voters_left, voters: voters.count() }
 }
 
-/// The steps after which only this replica is in the group.
+/// Returns the Raft configuration changes that turn `present` into a configuration whose only member is `kept`.
 fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationChange> {
     let mut changes = Vec::new();
     let mut take = |present: &mut Configuration, step: ConfigurationStep| {
@@ -463,16 +481,16 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
         changes.push(change);
     };
 
-    // A joint configuration admits no other change before it is left.
+    // A joint configuration must be left before any other change is allowed.
     if present.is_joint() {
         take(&mut present, ConfigurationStep::Leave);
     }
     if !present.nodes.contains_key(&kept.replica) {
-        // Its group had removed it, and it has the newest log all the same.
+        // The replica was removed from its Raft group, but still has the most up-to-date log.
         take(&mut present, ConfigurationStep::Add(kept));
     }
 
-    // Only learners can be removed, so the other voters are demoted first.
+    // Only learners can be removed, so demote the other voters first.
     let demote: Vec<_> = present.voters.iter().copied().filter(|voter| *voter != kept.replica).collect();
     let promote: Vec<_> = present.learners.iter().copied().filter(|learner| *learner == kept.replica).collect();
     if !(demote.is_empty() && promote.is_empty()) {
@@ -485,14 +503,14 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
     changes
 }
 
-/// The start of the log of a replica that begins anew, as if it had a snapshot there.
+/// Returns the starting point of the Raft log of a replica that is recreated empty, as if it had a snapshot there.
 fn first_boundary(place: ReplicaPlace, recoveries: u64) -> Boundary {
     let configuration = Configuration {
         voters: vec![place.replica],
         nodes: BTreeMap::from([(place.replica, place.node)]),
         ..Configuration::default()
     };
-    // Tokens of the lost shard are those of lower terms.
+    // The bumped term ensures that all write tokens issued by the lost shard have lower terms.
     Boundary { index: LogIndex(1), term: Term(recoveries * TERM_BUMP), configuration }
 }
 
@@ -500,7 +518,7 @@ fn first_hard_state(first: &Boundary) -> HardState {
     HardState { term: first.term, vote: ReplicaId(0), commit: first.index }
 }
 
-/// The record of a replica that begins anew.
+/// Returns the WAL record that creates an empty replica during a recovery.
 fn creation_record(shard: ShardId, place: ReplicaPlace, recoveries: u64) -> Record {
     let boundary = first_boundary(place, recoveries);
     Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
@@ -517,7 +535,7 @@ fn highest_replica(map: &ShardMap, survivors: &[SurvivingNode]) -> ReplicaId {
     mapped.chain(logged).max().unwrap_or_default()
 }
 
-/// The map from which the cluster goes on: the nodes that are left, with one replica of each shard.
+/// Builds the shard map for the recovered cluster, which contains only the surviving nodes and one replica per shard.
 fn map_after(
     newest: &ShardMap,
     shards: &[ShardRecovery],
@@ -529,7 +547,8 @@ fn map_after(
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
 
-    // The epochs leap above all that the lost nodes may have given, so that no row of theirs counts as newer.
+    // Bump the epochs past any that the lost nodes may have issued, so that none of their shard map rows counts as
+    // newer.
     let epoch = Epoch((newest.recoveries() + 1) * RECOVERY_BUMP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
@@ -539,7 +558,7 @@ fn map_after(
     };
     map.shards = shards.iter().map(row).collect();
 
-    // The recovery ends all splits and moves that were under way. Their other replicas get tombstones.
+    // The recovery terminates all splits and moves that were in progress. Their other replicas get tombstones.
     map.members.splits.clear();
     map.members.level = Level::NEWEST;
     map.members.plans.clear();

@@ -1,13 +1,14 @@
-//! The steps of a recovery on the disks of the nodes that are left.
+//! Executes a cluster recovery on the disks of the surviving nodes, in four steps:
 //!
-//! 1. Every directory is marked with the new incarnation, and as one that is being recovered: no node starts from it.
-//! 2. The kept replicas lose their damaged checkpoints and get their last entries, in every directory. A lost log is
-//!    [rebuilt](super::lost_log) for that.
-//! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
-//! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
+//! 1. Every directory is marked with the new cluster incarnation and as being recovered, which prevents nodes from
+//!    starting from it.
+//! 2. In every directory, the kept replicas have their corrupt checkpoints removed and their recovery entries appended.
+//!    A lost WAL is [rebuilt](super::lost_log) first.
+//! 3. All other replicas get tombstones, and shards with no surviving replica are recreated empty.
+//! 4. Every directory gets the new shard map and the newest user table, and its recovery marker is cleared.
 //!
-//! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
-//! removed, and no replica is removed anywhere before all that is kept is synced.
+//! If the recovery is interrupted, running it again on the same directories selects the same replicas. Kept replicas
+//! are never removed, and no replica is removed from any directory until all kept replicas are synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,32 +36,32 @@ use crate::{
     },
 };
 
-/// Bytes of records after which the next block begins.
+/// The size in bytes at which the recovery finishes a WAL block and starts the next one.
 const BLOCK_BYTES: usize = 1024 * 1024;
 
-/// The disks of one data directory.
+/// Handles to the storage of one node's data directory.
 #[derive(Debug)]
 pub struct Disks<F, L> {
-    /// The node.
+    /// The id of the node that owns the data directory.
     pub node: NodeId,
-    /// The directory itself.
+    /// The top level of the data directory.
     pub files: F,
-    /// The directory of the checkpoints.
+    /// The directory that holds the checkpoint files.
     pub checkpoints: F,
-    /// The log.
+    /// The storage of the node's WAL.
     pub log: L,
 }
 
-/// Why a recovery can't go on.
+/// An error that prevents a cluster recovery from completing.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// A log is damaged, or its disk fails.
+    /// A node's WAL is corrupt, or could not be read or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// A disk fails.
+    /// A disk operation failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The starts of a directory are damaged.
+    /// A directory's `starts` file, which holds its start history, is corrupt or could not be accessed.
     #[error("{}", describe_starts(.0))]
     Starts(IdentityError),
 }
@@ -78,19 +79,19 @@ impl From<IdentityError> for RecoveryError {
     }
 }
 
-/// Reads what is left of a node without changing anything. All checkpoints are read, and `read` is told after each part
-/// how many bytes it had.
+/// Reads the surviving state of a node without modifying anything. All checkpoints are read and verified. `read` is a
+/// progress callback, called with the size in bytes of each checkpoint part that was read.
 ///
 /// # Errors
-/// If the log is damaged, or a disk fails.
+/// Fails if the WAL is corrupt, or on disk errors.
 pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     disks: &mut Disks<F, L>,
     settings: &LogSettings,
     mut read: impl FnMut(usize),
 ) -> Result<SurvivingNode, RecoveryError> {
     let mut recovered = Log::read(&mut disks.log, settings)?;
-    // The logs of all nodes are in memory at once, so only the commands that the plan needs are kept. The context is
-    // copied so that it does not keep its whole block alive.
+    // The WALs of all nodes are held in memory at the same time, so only keep the commands that planning needs. Copy
+    // the context, so that it does not keep its whole WAL block alive.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
         entry.data = commands_for_plan(entry);
         entry.context = Bytes::copy_from_slice(&entry.context);
@@ -124,7 +125,7 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     skipped.retain(|_, reasons| !reasons.is_empty());
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    // A node that was in a cluster may have no replica, but then it has no checkpoint either.
+    // A cluster member may legitimately have no replicas, but then it has no checkpoints either.
     let is_empty = recovered.shards.is_empty() && recovered.tombstones.is_empty();
     if is_empty && starts.is_recovering() && !newest_footers(&mut disks.checkpoints)?.is_empty() {
         return Err(LogError::corrupt(SegmentNumber(1), 0, "an interrupted recovery has left it empty").into());
@@ -141,10 +142,10 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     })
 }
 
-/// Carries a recovery out. `incarnation` is the new incarnation of the cluster.
+/// Applies a recovery plan to the surviving data directories. `incarnation` is the cluster's new incarnation id.
 ///
 /// # Errors
-/// If a disk fails. Then no node starts from these directories before another recovery.
+/// Fails on disk errors. Nodes then can't start from these directories until the recovery is run again.
 pub fn execute_recovery<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
     cluster: ClusterId,
@@ -152,7 +153,7 @@ pub fn execute_recovery<F: FileDisk, L: LogDisk>(
     directories: Vec<(SurvivingNode, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {
-    // All directories are marked first, so that no node starts from one after an interruption.
+    // Mark all directories first, so that no node can start from one if the recovery is interrupted.
     let mut begun = Vec::new();
     let mut tables = Vec::new();
     for (survivor, mut disks) in directories {
@@ -163,7 +164,7 @@ pub fn execute_recovery<F: FileDisk, L: LogDisk>(
         begun.push((survivor, disks, starts));
     }
 
-    // The kept replicas come next: no replica may be removed anywhere before all of them are synced.
+    // Write the kept replicas next. No replica may be removed from any directory until all of them are synced.
     let mut kept = Vec::new();
     for (survivor, disks, starts) in begun {
         let Disks { files, mut checkpoints, log, .. } = disks;
@@ -192,7 +193,7 @@ pub fn execute_recovery<F: FileDisk, L: LogDisk>(
         removed.push((files, starts));
     }
 
-    // A directory loses its mark last, because a node may start from it then.
+    // Clear a directory's recovery marker last, because that allows a node to start from it.
     let users = tables.into_iter().max_by_key(Users::version);
     for (mut files, mut starts) in removed {
         if let Some(users) = &users {
@@ -211,7 +212,7 @@ struct Writer<D> {
 }
 
 impl<D: LogDisk> Writer<D> {
-    /// Writes and syncs records, those of one shard in one block.
+    /// Appends the records of `shards` to the WAL and syncs them. One shard's records are never split across blocks.
     fn write(&mut self, shards: Vec<Vec<Record>>) -> Result<(), LogError> {
         let mut block = Vec::new();
         let mut bytes = 0;

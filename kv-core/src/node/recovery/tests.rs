@@ -12,7 +12,7 @@ fn entry(term: u64, index: u64) -> LogEntry {
     LogEntry { index, term, kind: EntryKind::Commands, context: bytes::Bytes::new(), data: bytes::Bytes::new() }
 }
 
-/// The directory of a founding member whose replica of the shard has entries up to `last`, of this term.
+/// Builds the directory of an initial member whose replica of `SHARD` has entries up to index `last`, all in `term`.
 fn surviving_node(record: &BootstrapRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
     let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
     let replica = row.replica_on(NodeId(node)).unwrap();
@@ -58,7 +58,7 @@ fn the_newest_log_goes_on_and_not_the_longest() {
     let alone = Recovery::plan(&record, None, &[surviving_node(&record, 1, 2, 9)]).at(NO_CLOCK);
     let up_to = Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 };
     assert_eq!(kept(&alone).left, up_to);
-    // No directory has the meta shard.
+    // None of the directories has a meta shard replica.
     assert_eq!(alone.shards[0].left, Left::Nothing);
     assert!(CheckedMap::new(alone.map.clone()).is_ok());
 }
@@ -141,7 +141,7 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
             let (old, new) = (Extent::new(whole, &[], log[..entries].iter()), Extent::new(upper, &[], [].iter()));
             assert_eq!(divide_ring(map, [(SHARD, &old), (child, &new)].into_iter(), child), halves);
             assert_eq!(divide_ring(map, [(child, &new)].into_iter(), child), halves);
-            // The old shard has the records of the upper half until the split is settled.
+            // The parent shard retains the records of the upper half until the split is settled.
             let expected = if entries < 2 { [(SHARD, whole)].into() } else { halves.clone() };
             assert_eq!(divide_ring(map, [(SHARD, &old)].into_iter(), SHARD), expected);
         }
@@ -150,7 +150,7 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
 
 const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
 
-/// The term and the revision at which the shard goes on, if its state had revision 7.
+/// Returns the term and revision at which the shard resumes after the recovery, assuming that its revision was 7.
 fn resumes_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
     let records = recovery.records(survivor).concat().concat();
     let found = records.iter().find_map(|record| {
@@ -197,7 +197,7 @@ fn recoveries_in_quick_succession_do_not_pass_the_clock() {
             }
         }
 
-        // Ten writes come before each leap.
+        // Simulate ten writes before each revision bump.
         let logged = survivor.recovered.shards[&SHARD].entries.iter().flat_map(commands);
         let revision = logged.fold(0, |revision, command| match command {
             Command::Recover { bump, .. } => bump.unwrap().from(revision + 10),

@@ -1,7 +1,8 @@
-//! Takes the steps of [backups](crate::model::backup), and keeps the files that they read.
+//! Executes the steps of [backups](crate::model::backup), and retains the checkpoint files that they read.
 //!
-//! The checkpoint thread keeps them as it does for a snapshot: they are pinned against merges, and outlive one that
-//! can't wait. A restart, a reload of the state or the removal of the replica lets them go, and the backup begins anew.
+//! The checkpoint thread retains the files as it does for a Raft snapshot: they are pinned against compaction, and
+//! remain readable even after a compaction that can't be postponed. The files are released if the node restarts, the
+//! state is reloaded or the replica is removed, in which case the backup starts over.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,42 +17,43 @@ use crate::{
     turn::{Context, io::Answer},
 };
 
-/// Most backups for which a replica keeps files. A further one is refused.
+/// Maximum number of concurrent backups for which a replica retains files. Additional ones are rejected.
 const BACKUPS_MAX: usize = 4;
-/// Most reads of all backups that wait for the disk. A further one is refused.
+/// Maximum number of disk reads in flight across all backups on this node. Additional reads are rejected.
 const READS_MAX: usize = 32;
-/// No renewal keeps files for longer than a day.
+/// Maximum time for which a backup can retain files, even with renewals: one day, in microseconds.
 const KEEP_MICROS_MAX: u64 = 24 * 3_600 * 1_000_000;
 
-/// A replica's part in a backup.
+/// Identifies one shard's part of a backup, by shard id and the id of the backup's cut.
 type BackupKey = (ShardId, CutId);
 
-/// The checkpoints that a node keeps for backups.
+/// The checkpoints that a node retains for backups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
     retained: BTreeMap<BackupKey, RetainedCheckpoint>,
-    /// Those that the checkpoint thread keeps, by their numbers there.
+    /// Maps the checkpoint thread's stream numbers to the backups whose files they retain.
     streams: BTreeMap<u64, BackupKey>,
-    /// The number of all their reads that wait for the disk.
+    /// Number of disk reads in flight across all backups.
     reads: usize,
 }
 
 #[derive(Debug, Default)]
 struct RetainedCheckpoint {
     index: LogIndex,
-    /// Its number at the checkpoint thread, once the checkpoint is confirmed.
+    /// The stream number under which the checkpoint thread retains the files. It is assigned once the checkpoint is
+    /// confirmed.
     stream: Option<u64>,
-    /// The last request for the offer and the time of its arrival, until it is answered.
+    /// The latest unanswered request for the checkpoint's file list, and the time at which it arrived.
     pending_request: Option<(RequestId, Time)>,
     offer: Option<OfferedFiles>,
-    /// In the order of their jobs, and so of their events.
+    /// The read requests in flight, in the order in which their jobs were submitted and will complete.
     reads: VecDeque<RequestId>,
     since: Time,
     until: Time,
 }
 
 impl BackupFiles {
-    /// Takes a step for a replica that is here.
+    /// Executes one step of a backup on a local replica.
     #[cold]
     pub(crate) fn step(
         &mut self,
@@ -79,7 +81,8 @@ impl BackupFiles {
         taken.unwrap_or_else(|error| cx.reply(request, Err(error)));
     }
 
-    /// Begins to wait for the checkpoint of a mark, or goes on with that.
+    /// Handles a backup's request for the file list of the checkpoint at the mark `index`, starting or continuing the
+    /// wait for that checkpoint.
     fn offer(
         &mut self,
         request: RequestId,
@@ -101,7 +104,7 @@ impl BackupFiles {
             return Err(Error::invalid("this backup has asked for another checkpoint before"));
         }
 
-        // The caller has given an earlier request up.
+        // If an earlier request is still pending, the client has abandoned it.
         kept.answer(BackupAnswer::Pending, cx);
         kept.pending_request = Some((request, cx.steady));
         if let Some(offer) = kept.offer.clone() {
@@ -125,7 +128,8 @@ impl BackupFiles {
         }
         let kept = self.retained.get_mut(&name).ok_or_else(files_gone_error)?;
         let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(files_gone_error)?;
-        // The checkpoint thread would take a read that the system refuses for damage.
+        // Validate the range here, because the checkpoint thread would mistake a read that the OS rejects for
+        // corruption.
         if offer.files.get(file as usize).is_none_or(|file| offset >= file.bytes) {
             return Err(Error::invalid("the offer has no such piece"));
         }
@@ -137,9 +141,11 @@ impl BackupFiles {
         Ok(())
     }
 
-    /// Renews the files, and the pause in the leader's marks. Fails if the replica has neither.
+    /// Extends the retention of a backup's files, and the leader's pause of checkpoint marks for that backup. Fails if
+    /// the replica has neither.
     fn renew(&mut self, (shard, id): BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
-        // Work on a replica wakes it, and renewals go on for as long as files are copied.
+        // Check before calling `work_on`, which wakes the replica. Renewals keep arriving for as long as files are
+        // being copied.
         let is_paused = replicas.get(shard).is_some_and(|replica| replica.pauses_for(id));
         if is_paused {
             replicas.work_on(shard, cx, |replica, cx| replica.renew_pause(id, cx.steady));
@@ -152,14 +158,14 @@ impl BackupFiles {
         Ok(())
     }
 
-    /// After a tick: answers the requests that have waited long, and lets the checkpoints go whose time is over.
+    /// Responds to requests that have been waiting too long, and releases the checkpoints whose retention has expired.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         for name in self.retained.keys().copied().collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);
         }
     }
 
-    /// Pins a checkpoint of this shard that was just confirmed, if a backup waits for it.
+    /// Pins the newly confirmed checkpoint of `shard`, if a backup is waiting for it.
     pub(crate) fn confirmed(&mut self, shard: ShardId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         for name in self.of_shard(shard).collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);
@@ -170,8 +176,8 @@ impl BackupFiles {
         let (shard, id) = name;
         let Some(kept) = self.retained.get_mut(&name) else { return };
 
-        // Until the checkpoint thread keeps the files, the wait goes on only while the mark's checkpoint can still be
-        // confirmed here.
+        // Until the checkpoint thread retains the files, only keep waiting while this replica can still confirm the
+        // mark's checkpoint.
         let replica = replicas.get(shard).filter(|replica| kept.stream.is_some() || replica.may_confirm(kept.index));
         let Some(replica) = replica.filter(|_| cx.steady < kept.until) else {
             return self.release(name, cx);
@@ -182,17 +188,19 @@ impl BackupFiles {
             self.streams.insert(stream, name);
             cx.start_job(CheckpointJob::OfferForBackup { shard, replica: replica.id(), stream });
 
-            // The files are kept, so a later checkpoint can't take their place. The leader may propose marks again.
+            // The files are now retained, so a later checkpoint can't replace them. The leader may resume proposing
+            // marks.
             replicas.work_on(shard, cx, |replica, cx| replica.release_backup(id, cx));
         }
 
-        // The checkpoint may take longer than the caller's deadline, so the request is answered as pending in between.
+        // The checkpoint may take longer than the client's deadline, so respond with `Pending` in the meantime.
         if kept.pending_request.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= OFFER_ANSWER_MICROS) {
             kept.answer(BackupAnswer::Pending, cx);
         }
     }
 
-    /// Takes an event about a stream, or gives it back if that is of no backup.
+    /// Handles a checkpoint thread event for `stream`. Returns the event unhandled if the stream doesn't belong to a
+    /// backup.
     pub(crate) fn checkpoint_event(
         &mut self,
         stream: u64,
@@ -213,7 +221,7 @@ impl BackupFiles {
                 answer(kept.reads.pop_front()?, BackupAnswer::Piece(bytes), cx);
                 self.reads -= 1;
             }
-            // The checkpoint thread has failed to offer or read the files, or has offered those of another checkpoint.
+            // The checkpoint thread failed to list or read the files, or listed those of a different checkpoint.
             _ => self.release(name, cx),
         }
         None
@@ -242,7 +250,7 @@ impl RetainedCheckpoint {
         self.until = now.plus_micros(KEEP_MICROS).min(self.since.plus_micros(KEEP_MICROS_MAX));
     }
 
-    /// Answers the request for the offer, if one waits.
+    /// Responds to the pending request for the checkpoint's file list, if there is one.
     fn answer(&mut self, with: BackupAnswer, cx: &mut Context<'_>) {
         if let Some((request, _)) = self.pending_request.take() {
             answer(request, with, cx);

@@ -1,16 +1,18 @@
-//! Gives the node's rate of moves to one large shard at a time.
+//! Dedicates the node's replica move bandwidth to one large shard at a time.
 //!
-//! A move ends only if its files go faster than its shard is written. Two moves that share the rate each take twice as
-//! long, and have twice as much to catch up with. So a large move keeps the rate from round to round, while it uses it.
+//! A move only completes if its files are transferred faster than the shard is written to. Two moves that share the
+//! bandwidth each take twice as long, and have twice as much to catch up on. A large move therefore keeps the bandwidth
+//! across successive rounds, for as long as it uses it.
 
 use crate::model::types::{NodeId, ShardId};
 
-/// Ticks without a request of the receiver after which another move may begin. An install takes less.
+/// Number of ticks without a request from the receiver after which a large move yields to another one. Installing a
+/// snapshot takes less time than this.
 const IDLE_TICKS_MAX: u64 = 60;
-/// Streams after which another move may begin too: this one may never end.
+/// Number of snapshot streams after which a large move yields to another one, in case it never completes.
 const STREAMS_MAX: u32 = 16;
 
-/// The move that has the rate, if there is one.
+/// Tracks which large replica move, if any, currently has exclusive use of the node's move bandwidth.
 #[derive(Debug, Default)]
 pub(super) struct LargeMoveSlot(Option<Holder>);
 
@@ -22,14 +24,15 @@ struct Holder {
 }
 
 impl LargeMoveSlot {
-    /// Whether a stream of a large shard may begin.
+    /// Checks whether a snapshot stream of the large `shard` to the node `to` may start, and acquires the slot if it is
+    /// free.
     pub(super) fn admits(&mut self, shard: ShardId, to: NodeId) -> bool {
         let holder = self.0.get_or_insert(Holder { of: (shard, to), idle_ticks: 0, streams: 0 });
         holder.streams += u32::from(holder.of == (shard, to));
         holder.of == (shard, to)
     }
 
-    /// A receiver has requested a piece, or says that it still verifies.
+    /// Resets a move's idle timer because its receiver requested a piece or reported that it is still verifying.
     pub(super) fn record_request(&mut self, shard: ShardId, to: NodeId) {
         if let Some(holder) = self.0.as_mut().filter(|holder| holder.of == (shard, to)) {
             holder.idle_ticks = 0;

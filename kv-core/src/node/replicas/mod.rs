@@ -1,12 +1,14 @@
-//! The replicas of a node, and the work that they share.
+//! A node's replicas, and the work that is shared between them.
 //!
-//! [`Replicas`] holds them, and knows which of them a turn has touched: only those get a pass at its end. It is the one
-//! way to run a replica, so that a panic is caught and the bytes of memtables are added up.
+//! [`Replicas`] owns the replicas and tracks which of them the current turn has touched, since only those are advanced
+//! at the end of the turn. All work on a replica goes through it, so that panics are caught and memtable sizes are
+//! accounted for.
 //!
-//! - [`slots`]: the arrays. [`replica_loops`]: the loops over them.
-//! - [`read_rounds`]: one message proves the leadership of many shards.
-//! - [`snapshot_sender`]: checkpoints on their way to other nodes. [`backup_files`]: those that backups read.
-//! - [`maintenance`]: the node's bounds on logs, histories and sessions, and the scrub.
+//! - [`slots`] stores the replicas in arrays, and [`replica_loops`] iterates over them.
+//! - [`read_rounds`] confirms the leadership of many shards with a single message.
+//! - [`snapshot_sender`] sends checkpoints to other nodes, and [`backup_files`] retains the checkpoints that backups
+//!   read.
+//! - [`maintenance`] enforces the node's limits on Raft logs, watch histories and sessions, and runs the scrub.
 
 pub(super) mod backup_files;
 mod large_move;
@@ -36,20 +38,21 @@ use crate::{
     },
 };
 
-/// The replicas of a node, at most one of each shard.
+/// The replicas on a node, at most one per shard.
 pub(super) struct Replicas {
     slots: Slots,
-    /// Bytes of all memtables: every change of a replica adds to them.
+    /// Total size of all replicas' memtables in bytes, updated whenever a replica is modified.
     memtable_bytes: usize,
-    /// Replicas that this turn has touched. They are in no order, and some are there more than once, until the passes.
+    /// The shards whose replicas were touched in the current event loop turn. The list is unsorted and may contain
+    /// duplicates until the replicas are advanced.
     touched: Vec<ShardId>,
-    /// Replicas that have more to apply than the last turn did.
+    /// The shards whose replicas still have committed entries to apply after the last event loop turn.
     unfinished: Vec<ShardId>,
-    /// Replicas that the last turn has passed over, ascending.
+    /// The shards whose replicas were processed in the last event loop turn, in ascending order.
     changed: Vec<ShardId>,
-    /// The durability of writes that name none.
+    /// The default durability for writes that don't specify one.
     durability: Durability,
-    /// The node's seed.
+    /// The node's random seed, from which each replica's seed is derived.
     seed: u64,
 }
 
@@ -70,27 +73,28 @@ impl Replicas {
         self.slots.replica(shard)
     }
 
-    /// A replica, awake. Whoever gives it work must also [`touch`](Self::touch) it.
+    /// Returns the replica of `shard`, waking it if it is quiescent. A caller that gives it work must also
+    /// [`touch`](Self::touch) it.
     pub(super) fn get_mut(&mut self, shard: ShardId) -> Option<&mut Replica> {
         self.slots.slot(shard).map(Slot::awake)
     }
 
-    /// The replica of a shard, if it leads.
+    /// Returns the local replica of `shard` if it is the leader.
     pub(super) fn leading(&self, shard: ShardId) -> Option<&Replica> {
         self.get(shard).filter(|replica| replica.leads())
     }
 
-    /// The state of a shard, if its replica here has a live one.
+    /// Returns the state of `shard`, if there is a local replica with a live state.
     pub(super) fn state(&self, shard: ShardId) -> Option<&ShardState> {
         self.get(shard)?.state()
     }
 
-    /// The shard of a replica that is here.
+    /// Returns the shard of the local replica with the given id, if there is one.
     pub(super) fn shard_of(&self, replica: ReplicaId) -> Option<ShardId> {
         self.iter().find(|own| own.id() == replica).map(Replica::shard)
     }
 
-    /// The shards, ascending.
+    /// Returns the shards that have a replica on this node, in ascending order.
     pub(super) fn shards(&self) -> &[ShardId] {
         self.slots.shards()
     }
@@ -104,18 +108,19 @@ impl Replicas {
         self.slots.all().map(Slot::awake).for_each(work);
     }
 
-    /// The shards whose replicas are quiescent.
+    /// Returns the shards whose replicas are quiescent.
     #[cfg(test)]
     pub(super) fn quiescent(&self) -> Vec<ShardId> {
         self.slots.quiescent()
     }
 
-    /// Gives a replica a pass at the end of this turn.
+    /// Schedules the replica of `shard` to be advanced at the end of the current event loop turn.
     pub(super) fn touch(&mut self, shard: ShardId) {
         self.touched.push(shard);
     }
 
-    /// Runs `work` on a replica and touches it. `None` if the replica is not here, or has panicked.
+    /// Runs `work` on the replica of `shard`, and schedules the replica to be advanced in this turn. Returns `None` if
+    /// there is no local replica, or if it panicked.
     #[inline]
     pub(super) fn work_on<R>(
         &mut self,
@@ -127,7 +132,8 @@ impl Replicas {
         self.run(shard, cx, work)
     }
 
-    /// The same without touching it.
+    /// Runs `work` on the replica of `shard` and catches panics. Unlike `work_on`, this does not schedule the replica
+    /// to be advanced.
     #[inline]
     fn run<R>(
         &mut self,
@@ -138,18 +144,19 @@ impl Replicas {
         self.slots.slot(shard)?.run_catching_panics(&mut self.memtable_bytes, cx, work)
     }
 
-    /// Gives a request to a replica that is here.
+    /// Submits a request to the local replica of its shard, which must exist.
     #[inline]
     pub(super) fn request(&mut self, request: Request, cx: &mut Context<'_>) {
         let id = request.id;
         let durability = self.durability;
         if self.work_on(request.shard, cx, |replica, cx| replica.request(request, durability, cx)).is_none() {
-            // The replica has panicked, perhaps after it had queued the command, so the outcome is unknown.
+            // The replica panicked, possibly after it queued the command, so the outcome is unknown.
             cx.reply(id, Err(Error::unknown(ErrorKind::Internal, "the replica failed on the request")));
         }
     }
 
-    /// Has a replica propose a command for which no request waits. False if the replica is not here, or too many wait.
+    /// Queues an internal command, for which no client is waiting, for the replica of `shard` to propose. Returns false
+    /// if there is no local replica or too many commands are queued.
     pub(super) fn queue(&mut self, shard: ShardId, command: Command) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let is_queued = replica.queue_internal(command);
@@ -157,7 +164,8 @@ impl Replicas {
         is_queued
     }
 
-    /// Logs the creation of a replica whose log begins as `log` says, opens it, and runs `start` on it.
+    /// Creates a replica with the initial Raft state in `log`: writes its creation record to the WAL, opens it, and
+    /// runs `start` on it.
     pub(super) fn create(
         &mut self,
         shard: ShardId,
@@ -183,7 +191,7 @@ impl Replicas {
         }
     }
 
-    /// Has a replica answer all that waits for it, and drops it.
+    /// Removes the replica of `shard`, after it has replied to all of its pending requests.
     pub(super) fn remove(&mut self, shard: ShardId, cx: &mut Context<'_>) {
         self.run(shard, cx, |replica, cx| replica.retire(cx));
         self.memtable_bytes -= self.slots.remove(shard).map_or(0, |replica| replica.table_bytes());
@@ -191,7 +199,8 @@ impl Replicas {
         self.unfinished.retain(|unfinished| *unfinished != shard);
     }
 
-    /// Begins a turn with the replicas that the last one has left unfinished. Returns the bytes of all memtables.
+    /// Starts an event loop turn, scheduling the replicas that have work left over from the previous one. Returns the
+    /// total memtable size in bytes.
     pub(super) fn begin_turn(&mut self) -> usize {
         debug_assert_eq!(
             self.iter().map(Replica::table_bytes).sum::<usize>(),
@@ -203,12 +212,13 @@ impl Replicas {
         self.memtable_bytes
     }
 
-    /// The bytes of all memtables.
+    /// Returns the total size of all replicas' memtables, in bytes.
     pub(super) fn memtable_bytes(&self) -> usize {
         self.memtable_bytes
     }
 
-    /// Injects a fault into a replica's state. The memtable grows if a pin has sealed the damaged record.
+    /// Corrupts a replica's state for fault injection, and returns whether it did. The memtable grows if the corrupted
+    /// record was sealed by a snapshot pin.
     pub(super) fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let bytes_before = replica.table_bytes();
@@ -225,28 +235,27 @@ impl Replicas {
         self.changed.append(&mut self.touched);
     }
 
-    /// The shards that the last turn has passed over, ascending.
+    /// Returns the shards that were processed in the last event loop turn, in ascending order.
     pub(super) fn changed(&self) -> &[ShardId] {
         &self.changed
     }
 
-    /// Whether the last turn has left entries to be applied.
+    /// Checks whether the last event loop turn left committed entries unapplied.
     pub(super) fn has_unfinished(&self) -> bool {
         !self.unfinished.is_empty()
     }
 
-    /// Bytes of the changes that the replicas keep for watches.
+    /// Returns the total size of the change histories that the replicas retain for watches, in bytes.
     pub(super) fn history_bytes(&self) -> usize {
         self.iter().map(Replica::history_bytes).sum()
     }
 }
 
-/// The seed of a replica, from that of its node.
+/// Derives the random seed for a shard's replica from the node's seed.
 pub(super) fn replica_seed(seed: u64, shard: ShardId) -> u64 {
     seed ^ shard.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Ascending, each once.
 fn sort_and_dedup(shards: &mut Vec<ShardId>) {
     shards.sort_unstable();
     shards.dedup();

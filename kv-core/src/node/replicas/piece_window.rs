@@ -1,25 +1,28 @@
-//! The pieces that the sender of a stream may read next: the requested one, and those that the receiver allows beyond it.
+//! Flow control for the sender of a Raft snapshot. The sender may read the requested piece of a file, plus as many
+//! subsequent pieces as the receiver allows.
 
 use crate::turn::message::PIECES_AHEAD_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct PieceWindow {
-    /// The file and offset of the last request.
+    /// The file and offset that the receiver last requested.
     wanted: (u32, u64),
     ahead: u32,
-    /// The offset of the first piece of that file that was not sent; `None` at its end.
+    /// The offset of the next piece to send from the requested file, or `None` at the end of the file.
     next: Option<u64>,
-    /// The size of the last piece. All of a file have the same, except for its last.
+    /// The size of the most recently sent piece, in bytes. All pieces of a file have the same size, except for the last
+    /// one.
     piece_bytes: u64,
-    /// The offset behind that piece.
+    /// The file offset just past the most recently sent piece.
     sent: u64,
 }
 
 impl PieceWindow {
-    /// Takes a request. One that shows no progress means that pieces were lost.
+    /// Handles the receiver's request for a piece, which allows `ahead` more pieces to be sent after it. A request that
+    /// shows no progress means that pieces were lost, so they are resent.
     pub(super) fn request(&mut self, file: u32, offset: u64, ahead: u32) {
-        // A request for a piece that is already on its way only moves the window. Any other makes the sender go on from
-        // that piece.
+        // A request for a piece that is already in flight only advances the window. Any other request makes the sender
+        // resume from that piece.
         let is_in_flight = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
         if !is_in_flight {
             self.next = Some(offset);
@@ -29,16 +32,16 @@ impl PieceWindow {
         self.ahead = ahead.min(PIECES_AHEAD_MAX);
     }
 
-    /// The file and offset of the piece to read now.
+    /// Returns the file and offset of the next piece to read, or `None` if the window is full or the file is finished.
     pub(super) fn next(&self) -> Option<(u32, u64)> {
         let (file, wanted) = self.wanted;
         let last = wanted.saturating_add(u64::from(self.ahead) * self.piece_bytes);
         self.next.filter(|next| *next <= last).map(|next| (file, next))
     }
 
-    /// A piece of so many bytes was sent. An empty one could not be read.
+    /// Records that a piece of `bytes` bytes was sent. An empty piece means that the read failed.
     pub(super) fn record_sent(&mut self, file: u32, offset: u64, bytes: u64, file_bytes: u64) {
-        // A request that came during the read may have moved the window elsewhere, and then this piece does not count.
+        // Ignore the piece if a request that arrived during the read moved the window elsewhere.
         if (file, Some(offset)) == (self.wanted.0, self.next) {
             self.piece_bytes = bytes;
             self.sent = offset.saturating_add(bytes);
@@ -51,7 +54,8 @@ impl PieceWindow {
 mod tests {
     use super::*;
 
-    /// The offsets of the pieces of 10 bytes that follow a request for a file of 65.
+    /// Submits a request to `window`, and returns the offsets of the 10-byte pieces of a 65-byte file that it then
+    /// allows to be sent.
     fn answer(window: &mut PieceWindow, file: u32, offset: u64, ahead: u32) -> Vec<u64> {
         window.request(file, offset, ahead);
         let send =

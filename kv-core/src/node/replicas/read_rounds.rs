@@ -1,6 +1,7 @@
-//! Rounds of reads between nodes: for which shards a peer may still lead, and what peers say of this node's own.
+//! Handles batched ReadIndex rounds between nodes: confirming a peer's leadership of its shards, and processing peers'
+//! confirmations of this node's leadership.
 //!
-//! [`crate::turn::rounds`] tells why a round is a proof.
+//! See [`crate::turn::rounds`] for why a completed round proves leadership.
 
 use super::Replicas;
 use crate::{
@@ -16,7 +17,8 @@ use crate::{
     },
 };
 
-/// A peer asks for which of these shards it is still known here as the leader.
+/// Handles a peer's request to confirm its leadership, and responds with the shards for which this node still
+/// recognizes it as the leader.
 pub(crate) fn handle_request(
     from: NodeId,
     round: LeadershipRound,
@@ -40,27 +42,28 @@ pub(crate) fn handle_request(
         }
     }
 
-    // Only the first fault is reported, so that a message is refused once, however long its list.
+    // Only report the first error, so that a message is rejected once regardless of how many shards it lists.
     if let Some((shard, reason)) = lie {
         refuse(from, Some(shard), reason, cx.outputs);
     }
 
-    // The promise is made before the answer leaves, since the leader will rely on it for a lease.
+    // Make the promise before sending the response, because the leader will rely on it for a read lease.
     if !shards.is_empty() {
         let promise_micros = promise(&shards, replicas, cx);
         cx.send(from, PeerMessage::LeadershipAnswer { round, shards, promise_micros });
     }
 }
 
-/// Binds the replicas of these shards to their leaders, and returns for how long. Nothing is promised while the node
-/// could go back to release 0.1.0, which would vote at once after its start.
+/// Makes the replicas of `shards` promise not to help elect another leader, which backs the leader's read lease.
+/// Returns the promise's duration in microseconds. No promise is made while the node could still be downgraded to
+/// release 0.1.0, which would vote immediately after starting.
 fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64 {
     let micros = cx.settings.promise_micros();
     if micros == 0 || NodeView::of(cx).level() < Level::MEMBERS {
         return 0;
     }
     for shard in shards {
-        // A quiescent replica is not woken for this.
+        // Access the replica directly, to avoid waking it if it is quiescent.
         if let Some(slot) = replicas.slots.slot(*shard) {
             slot.replica.promise(cx.steady.plus_micros(micros));
         }
@@ -68,7 +71,7 @@ fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64
     micros
 }
 
-/// A peer still knows this node as the leader of these shards.
+/// Handles a peer's confirmation that it still recognizes this node as the leader of `shards`.
 pub(crate) fn handle_response(
     from: NodeId,
     round: LeadershipRound,
@@ -80,7 +83,8 @@ pub(crate) fn handle_response(
     if shards.is_empty() || shards.len() > LEADERSHIPS_MAX {
         return refuse(from, None, MessageRefusal::LeadershipAnswerSize, cx.outputs);
     }
-    // An honest peer may answer a round from before this node's restart. That is no lie, but proves nothing.
+    // A correct peer may respond to a round from before this node restarted. That is not a protocol violation, but it
+    // confirms nothing.
     if !cx.outbox.rounds.is_from_this_run(round) {
         point!(StaleRoundConfirmed);
         return;
@@ -93,7 +97,8 @@ pub(crate) fn handle_response(
     let mut lie = None;
     for shard in shards {
         match replicas.get_mut(*shard).map(|replica| replica.record_round_ack(from, round.number, lease_micros)) {
-            // A replica needs a pass only if the answer has completed a round, so that its reads can be answered.
+            // Only schedule the replica if this response completed a round, which allows its pending reads to be
+            // served.
             Some(Ok(true)) => replicas.touch(*shard),
             Some(Ok(false)) => {}
             Some(Err(reason)) => lie = lie.or(Some((*shard, reason))),
