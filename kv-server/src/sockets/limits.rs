@@ -1,26 +1,30 @@
-//! The limits that an operator can set.
+//! The socket server limits that an operator can configure.
 
-/// The limits of one socket server. Each is at least 1. Those of a user don't apply to tickets with `all`.
+/// The limits of a WebSocket server. Each must be at least 1. The per-user limits don't apply to tickets with the `all`
+/// permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Open sockets. Further connections get status 503.
+    /// Maximum number of open sockets. Additional connections are rejected with status 503.
     pub sockets: usize,
-    /// Sockets that have not shown a ticket yet. The oldest gives way to a new one.
+    /// Maximum number of sockets that have not authenticated with a ticket yet. At the limit, the oldest is evicted to
+    /// admit a new one.
     pub anonymous_sockets: usize,
-    /// The bytes of a user's request. A longer one closes its socket.
+    /// Maximum size of a user's request in bytes. A larger request closes the socket.
     pub request_bytes: usize,
-    /// The sockets of one user.
+    /// Maximum number of open sockets per user.
     pub user_sockets: usize,
-    /// The calls of one user in a second.
+    /// Maximum number of calls per user per second.
     pub user_calls_per_sec: usize,
-    /// The bytes that one user sends in a second. The server reads 16 times as many for that user alone.
+    /// Maximum number of bytes that a user may send per second. Data that the server reads for that user alone is
+    /// limited to 16 times this rate.
     pub user_bytes_per_sec: usize,
-    /// The rooms that the server follows.
+    /// Maximum number of rooms for which the server runs a shared reader (feed).
     pub feeds: usize,
-    /// Watches, and subscriptions to topics with several partitions.
+    /// Maximum number of watches and subscriptions to multi-partition topics, which can't share a reader with other
+    /// sockets.
     pub unshared_streams: usize,
-    /// The memory for feeds, calls, unsent frames and long requests.
+    /// The memory budget in bytes for room feeds, calls, unsent frames and large requests.
     pub memory_bytes: usize,
 }
 

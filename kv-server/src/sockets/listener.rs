@@ -1,4 +1,4 @@
-//! A port of the socket server.
+//! A TCP listener for the socket server.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -15,9 +15,11 @@ use crate::{
     },
 };
 
-/// When a server dies, all its sockets come to the others at once. Linux lowers this to `net.core.somaxconn`.
+/// The listen backlog. It is large because when a server dies, all its clients reconnect to the other servers at the
+/// same time. Linux caps it at `net.core.somaxconn`.
 const BACKLOG: u32 = 65_535;
-/// Pause while the process has no files or memory left. Connections wait in the backlog meanwhile.
+/// Backoff after `accept` fails because the process is out of file descriptors or memory. Connections wait in the
+/// backlog in the meantime.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(super) struct Listener {
@@ -27,7 +29,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Listens on an address, which must be a loopback address unless `may_be_public` is set.
+    /// Listens on `address`, which must be a loopback address unless `may_be_public` is set.
     pub(super) fn bind(purpose: &str, address: &str, may_be_public: bool) -> Result<Self, Failure> {
         Self::with_backlog(bind(purpose, address, may_be_public)?)
             .map_err(|error| Failure::new(Trouble::Address, format!("can't listen on {address}: {error}")))
@@ -39,12 +41,12 @@ impl Listener {
         Ok(Self { listener, address, log_limit: LogRateLimit::default() })
     }
 
-    /// The next connection. No error ends a port.
+    /// Accepts the next connection. Errors are retried indefinitely.
     pub(super) async fn accept(&self) -> (TcpStream, SocketAddr) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, address)) => {
-                    // This fails only on a broken connection, which the first read notices.
+                    // This only fails on a broken connection, which the first read will detect.
                     let _set = stream.set_nodelay(true);
                     return (stream, address);
                 }

@@ -1,13 +1,13 @@
-//! The socket server: keys, watches and topics for browsers, as JSON-RPC over WebSockets. It is a client of the cluster,
-//! stores nothing, and runs on one thread.
+//! The socket server, which exposes keys, watches and topics to browsers as JSON-RPC over WebSockets. It is a stateless
+//! client of the cluster and runs on a single thread.
 //!
-//! * `limits` and `protocol` have the bounds and the messages.
-//! * `hub` has the state that all sockets share, and `session` serves one socket.
-//! * `http` reads a request, and `upgrade` makes a WebSocket of it.
-//! * `service` takes a connection through TLS and the upgrade to its session.
-//! * `listener` accepts connections, and `probes` answers health checks and scrapes.
-//! * `replacement` notices a new cluster at the old addresses.
-//! * `server` puts these together.
+//! * `limits` defines the configurable limits, and `protocol` defines the messages.
+//! * `hub` holds the state shared by all sockets, and `session` serves one socket.
+//! * `http` reads an HTTP request, and `upgrade` turns it into a WebSocket.
+//! * `service` takes a connection through TLS and the upgrade, and starts its session.
+//! * `listener` accepts connections, and `probes` serves health checks and metrics.
+//! * `replacement` detects a different cluster at the configured addresses.
+//! * `server` ties these together.
 
 #[cfg(test)]
 mod autobahn;

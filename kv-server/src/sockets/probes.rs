@@ -1,4 +1,5 @@
-//! The second port, with `/health`, `/ready` and `/metrics`. It shows only counts, and has neither TLS nor users.
+//! The socket server's HTTP port, which serves `/health`, `/ready` and `/metrics`. It only exposes counts, and has no
+//! TLS or authentication.
 
 use std::{collections::VecDeque, convert::Infallible, io, time::Duration};
 
@@ -17,13 +18,14 @@ use super::{
 };
 use crate::telemetry::metrics::process::{Sample, text_with};
 
-/// At this number of connections the oldest gives way, so that idle ones can't fail a health check.
+/// Maximum number of connections to the health check port. At the limit the oldest is closed, so that idle connections
+/// can't make a health check fail.
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NOT_READY: &str = "the server is draining, or can't watch the cluster's tickets; see its log";
 
-/// Answers one request on each connection.
+/// Serves health checks and metrics, handling one request per connection.
 pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
     let mut open = VecDeque::<AbortHandle>::new();
     loop {
@@ -36,7 +38,7 @@ pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
         }
 
         open.push_back(spawn_local(timeout(CONNECTION_TIMEOUT, answer(stream, service.clone()))).abort_handle());
-        // A burst of connections must not push out those that have had no turn yet.
+        // Yield so that a burst of connections doesn't evict those whose tasks haven't run yet.
         yield_now().await;
     }
 }
@@ -50,7 +52,7 @@ async fn answer(mut stream: TcpStream, service: Service) -> io::Result<()> {
         Ok("/ready") if service.is_ready() => (StatusCode::OK, "ready"),
         Ok("/ready") => (StatusCode::SERVICE_UNAVAILABLE, NOT_READY),
         Ok("/metrics") => {
-            // Older kernels take long to count the open files.
+            // Counting open files is slow on older kernels, so render on a blocking thread.
             let samples = samples(&service);
             metrics = spawn_blocking(move || text_with(&samples)).await?;
             (StatusCode::OK, metrics.trim_end())

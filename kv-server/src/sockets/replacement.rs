@@ -1,6 +1,7 @@
-//! Notices that another cluster has taken the place of the server's own, as after a restore.
+//! Detects that a different cluster has replaced the server's own at the same addresses, for example after a restore.
 //!
-//! The server does not follow by itself, because a stranger's cluster at a reused address looks the same.
+//! The server doesn't switch over automatically, because an unrelated cluster at a reused address looks exactly the
+//! same.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const REPLACED: &str =
     "another cluster answers at --endpoints; if it is the right one, update any ?cluster=ID and restart this server";
 
-/// Keeps [`Service::is_cluster_replaced`] current. `builder` has made `client`.
+/// Periodically checks whether the cluster was replaced, and updates [`Service::is_cluster_replaced`]. `builder` must
+/// be the builder that created `client`.
 pub(super) async fn watch(builder: ClientBuilder, client: Client, service: Service) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -32,7 +34,7 @@ async fn is_replaced(builder: &ClientBuilder, client: &Client) -> bool {
         return false;
     }
 
-    // To the server's own client, another cluster is only an outage.
+    // To the existing client, a different cluster just looks like an outage, so check with a new client.
     match builder.clone().connect().await {
         Ok(fresh) => {
             matches!((client.cluster_id().await, fresh.cluster_id().await), (Ok(own), Ok(found)) if own != found)

@@ -1,4 +1,4 @@
-//! A socket server's settings, its start and its end.
+//! Configuration, startup and shutdown of the socket server.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -19,36 +19,37 @@ use crate::{
     },
 };
 
-/// Files for the links to the nodes, the second port, and connections that are being refused.
+/// Number of file descriptors reserved for connections to the cluster, the health check port, and connections that are
+/// being rejected.
 const RESERVED_FILES: u64 = 1_000;
 const DRAIN_MAX: Duration = Duration::from_secs(3_600);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The settings of a socket server. They have no `Debug`, because they may hold a token.
+/// The configuration of a WebSocket server. It doesn't implement `Debug`, because it may contain a token.
 #[non_exhaustive]
 pub struct Settings {
-    /// The cluster, as for [`ClientBuilder::url`].
+    /// The cluster to connect to, in the format of [`ClientBuilder::url`].
     pub endpoints: String,
-    /// A token in place of `KV_TOKEN`, as for [`ClientBuilder::token`].
+    /// The token to authenticate with instead of `KV_TOKEN`. See [`ClientBuilder::token`].
     pub token: Option<String>,
-    /// The address for sockets.
+    /// The address to listen on for WebSocket connections.
     pub listen: String,
-    /// The address for health checks and metrics.
+    /// The address to serve health checks and metrics on, if any.
     pub http: Option<String>,
-    /// The web pages that may open sockets.
+    /// The origins of the web pages that are allowed to connect, such as `https://app.example.com`.
     pub origins: Vec<String>,
-    /// The files of the certificate and of its key.
+    /// The paths of the TLS certificate and its private key, or `None` to disable TLS.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// Whether other machines may connect without TLS.
+    /// Whether to allow connections from other machines without TLS.
     pub insecure: bool,
-    /// The time within which a drain asks all sockets to leave.
+    /// The period over which all clients are asked to disconnect when the server shuts down.
     pub drain: Duration,
-    /// The limits of sizes, rates and counts.
+    /// The server's limits on request sizes, rates, sockets and memory.
     pub limits: Limits,
 }
 
 impl Settings {
-    /// The defaults for a cluster.
+    /// Returns the default settings for the cluster at `endpoints`.
     pub fn new(endpoints: impl Into<String>) -> Self {
         Self {
             endpoints: endpoints.into(),
@@ -64,7 +65,7 @@ impl Settings {
     }
 }
 
-/// A socket server whose ports are open.
+/// A WebSocket server that has bound its ports and is ready to run.
 pub struct SocketServer {
     builder: ClientBuilder,
     client: Client,
@@ -78,10 +79,10 @@ pub struct SocketServer {
 }
 
 impl SocketServer {
-    /// Checks the settings, and opens the ports in the current runtime. The cluster may be away.
+    /// Validates the settings and binds the ports in the current runtime. The cluster doesn't need to be reachable.
     ///
     /// # Errors
-    /// If a setting is wrong, or an address can't be listened on.
+    /// Fails if a setting is invalid or an address can't be bound.
     pub fn bind(settings: Settings) -> Result<Self, Failure> {
         let mistake = |message: String| Failure::new(Trouble::Configuration, message);
         let builder = settings.token.map_or_else(Client::builder, |token| Client::builder().token(token));
@@ -104,33 +105,34 @@ impl SocketServer {
         Ok(Self { builder, client, limits, origins, tls, drain: settings.drain, sockets, probes, started })
     }
 
-    /// The address for sockets.
+    /// Returns the address on which the server accepts WebSocket connections.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.sockets.address
     }
 
-    /// The same with its scheme.
+    /// Returns the server's WebSocket URL, with the scheme `ws` or `wss`.
     #[must_use]
     pub fn url(&self) -> String {
         format!("{}://{}", if self.tls.is_some() { "wss" } else { "ws" }, self.address())
     }
 
-    /// The address for health checks and metrics.
+    /// Returns the address that serves health checks and metrics, if one is configured.
     #[must_use]
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.probes.as_ref().map(|listener| listener.address)
     }
 
-    /// Ends when the running server is ready for the first time.
+    /// Returns a future that completes when the running server first becomes ready.
     pub fn started(&self) -> WaitForCancellationFutureOwned {
         self.started.clone().cancelled_owned()
     }
 
-    /// Serves until `stop` is cancelled, and then drains. Dropping the future breaks all sockets.
+    /// Serves until `stop` is cancelled, and then drains the open sockets. Dropping the future closes all sockets
+    /// abruptly.
     ///
     /// # Errors
-    /// If a bug has ended the task that accepts sockets.
+    /// Fails if the task that accepts connections panicked, which is a bug.
     pub async fn run(self, stop: CancellationToken) -> Result<(), Failure> {
         LocalSet::new().run_until(self.serve(stop)).await
     }
@@ -146,7 +148,8 @@ impl SocketServer {
             spawn_local(async move { tls.watch_files().await });
         }
 
-        // As a task, accepting takes turns with the open sockets. A `LocalSet` would prefer its main future.
+        // Accept in a spawned task, so that it is scheduled fairly with the open sockets. A `LocalSet` prioritizes its
+        // main future.
         let accepting = spawn_local(stop.run_until_cancelled_owned(accept_all(self.sockets, service.clone())));
         accepting.await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
 
@@ -173,7 +176,8 @@ fn within_file_limit(mut limits: Limits) -> Limits {
     limits
 }
 
-/// Waits until the cluster is found, and says so if it is too old.
+/// Waits until the service is ready and then signals `started`. Logs a warning if the cluster's feature level is too
+/// low for publishing.
 async fn report_start(client: Client, service: Service, started: CancellationToken) {
     while !service.is_ready() {
         sleep(READY_POLL_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! Takes a connection through TLS and the upgrade to its session, or tells it that there is no room.
+//! Takes a connection through TLS and the WebSocket upgrade and starts its session, or rejects it if the server is at
+//! capacity.
 
 use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
@@ -20,13 +21,15 @@ use super::{
 };
 use crate::net::tls::site::SiteTls;
 
-/// Connections that wait for their 503 at once. Further ones are closed without a response.
+/// Maximum number of rejected connections that are concurrently being sent a 503 response. Additional ones are closed
+/// without a response.
 const REFUSALS_MAX: usize = 256;
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Encrypted bytes that a blocked socket may hold outside the memory budget.
+/// Maximum number of encrypted bytes that TLS may buffer for a blocked socket. These don't count towards the memory
+/// budget.
 const TLS_UNSENT_BYTES_MAX: usize = 16 * 1024;
 
-/// A socket server without its ports. It runs on the current `LocalSet`.
+/// The connection handling of a WebSocket server, without any listening ports. It runs on the current `LocalSet`.
 #[derive(Clone)]
 pub struct Service {
     hub: Rc<Hub>,
@@ -40,7 +43,7 @@ impl Service {
     /// Starts a service without TLS.
     ///
     /// # Errors
-    /// If an origin is malformed.
+    /// Fails if one of the `origins` is malformed.
     pub fn start(client: Client, limits: Limits, origins: &[String]) -> Result<Self, String> {
         Ok(Self::start_with(client, limits, Origins::new(origins)?, None))
     }
@@ -55,7 +58,7 @@ impl Service {
         }
     }
 
-    /// Starts a task for a new connection. During a storm of connections it first waits a moment.
+    /// Spawns a task to serve a new connection. During a connection storm, this may first wait briefly for a free slot.
     pub async fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + 'static, address: SocketAddr) {
         let io: Box<dyn Io> = Box::new(stream);
         let service = self.clone();
@@ -74,25 +77,25 @@ impl Service {
         }
     }
 
-    /// Whether new sockets should come here.
+    /// Returns whether a load balancer should route new connections to this service.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.hub.is_ready() && !self.is_cluster_replaced.get()
     }
 
-    /// The figures behind the metrics.
+    /// Returns the current statistics, from which the server's metrics are derived.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
         self.hub.statistics()
     }
 
-    /// Asks each socket to leave within this time, and waits until all have closed.
+    /// Asks all clients to disconnect within the given time, and waits until all sockets are closed.
     pub async fn drain(&self, within: Duration) {
         self.hub.drain(within).await;
     }
 
     async fn serve(self, admitted: AdmittedSocket, io: Box<dyn Io>, address: SocketAddr) {
-        // Without the box, the state of the handshakes would be part of the task for the socket's whole life.
+        // Without the box, the handshake state would take up space in the task for the socket's whole lifetime.
         let opened = admitted.while_anonymous(Box::pin(self.open(io, address))).await;
         if let Some(Ok(Upgraded { io, has_origin })) = opened {
             session::run(admitted, io, has_origin).await;
@@ -102,7 +105,7 @@ impl Service {
     async fn open(&self, io: Box<dyn Io>, address: SocketAddr) -> io::Result<Upgraded> {
         let log = |reason: &str| self.hub.log_refusal(address, "", reason);
         let io = self.encrypt(io).await.inspect_err(|error| {
-            // Other kinds mean that the caller is gone, as after a load balancer's check.
+            // Other error kinds mean that the client disconnected, for example after a load balancer's TCP check.
             if error.kind() == io::ErrorKind::InvalidData {
                 log(&format!("the TLS handshake failed: {error}"));
             }

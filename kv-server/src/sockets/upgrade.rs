@@ -1,4 +1,5 @@
-//! The opening handshake of RFC 6455. The one of `tokio-websockets` would read a request of any size.
+//! The WebSocket opening handshake (RFC 6455). The implementation in `tokio-websockets` isn't used because it doesn't
+//! limit the request size.
 
 use std::io::{self, Cursor};
 
@@ -15,15 +16,15 @@ use super::{
 use crate::config::sites::origin;
 
 const SUBPROTOCOL: &str = "kv.v1";
-/// RFC 6455 hashes this text behind the client's key.
+/// The GUID that RFC 6455 appends to the client's key before hashing it.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;
 
-/// The web pages that may open sockets.
+/// The origins of the web pages that are allowed to open WebSockets.
 pub(super) struct Origins(Vec<String>);
 
 impl Origins {
-    /// Checks the items of `--origins`.
+    /// Parses and validates the values of `--origins`.
     pub(super) fn new(typed: &[String]) -> Result<Self, String> {
         let mut origins = Vec::new();
         for text in typed.iter().map(|text| pasted::text(text)).filter(|text| !text.is_empty()) {
@@ -44,14 +45,14 @@ impl Origins {
     }
 }
 
-/// A connection that carries frames from now on.
+/// A connection that completed the WebSocket upgrade and now carries frames.
 pub(super) struct Upgraded {
     pub(super) io: Box<dyn Io>,
-    /// Whether a web page has opened it.
+    /// Whether the request had an `Origin` header, which means that it came from a web page.
     pub(super) has_origin: bool,
 }
 
-/// Reads the request and answers it. A refusal's reason also goes to `log`.
+/// Reads the HTTP upgrade request and responds to it. If the request is rejected, the reason is also passed to `log`.
 pub(super) async fn upgrade(mut io: Box<dyn Io>, origins: &Origins, log: &dyn Fn(&str)) -> io::Result<Upgraded> {
     let request = Request::read(&mut *io).await?;
     let (response, request) = match request.and_then(|request| Ok((accept(&request, origins)?, request))) {
@@ -67,14 +68,14 @@ pub(super) async fn upgrade(mut io: Box<dyn Io>, origins: &Origins, log: &dyn Fn
 
     let has_origin = !request.values("origin").is_empty();
     if !request.rest.is_empty() {
-        // This client has sent frames without waiting for the response.
+        // The client sent frames without waiting for the response, so put those bytes back in front of the stream.
         let (reader, writer) = tokio::io::split(io);
         io = Box::new(tokio::io::join(Cursor::new(request.rest).chain(reader), writer));
     }
     Ok(Upgraded { io, has_origin })
 }
 
-/// The response that accepts a request.
+/// Validates a WebSocket upgrade request, and returns the HTTP response that accepts it.
 fn accept(request: &Request, origins: &Origins) -> Result<String, Refusal> {
     let lists = |name, wanted| request.items(name).iter().any(|item| item.eq_ignore_ascii_case(wanted));
     if !lists("connection", "upgrade") || !lists("upgrade", "websocket") {

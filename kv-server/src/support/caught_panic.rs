@@ -1,8 +1,8 @@
-//! Reads the message of a caught panic.
+//! Extracts the message from a caught panic.
 
 use std::any::Any;
 
-/// The message that the panic was raised with.
+/// Returns the message of a panic payload, or a placeholder if the payload is not a string.
 pub(crate) fn message(panic: &(dyn Any + Send)) -> &str {
     panic
         .downcast_ref::<&str>()

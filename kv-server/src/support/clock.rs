@@ -1,18 +1,19 @@
-//! The clock of a node. It is monotonic and includes the time that the machine was suspended.
+//! The node's clock, which is monotonic and keeps counting while the machine is suspended.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use kv_core::types::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The monotonic clock of Linux stands still during a suspend.
+/// The clock to read on Linux. `CLOCK_MONOTONIC` is unsuitable there because it stops while the machine is suspended.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
-/// That of macOS goes on, unlike the one behind `std::time::Instant`. Other systems are not tested.
+/// The clock to read on other systems. On macOS it keeps counting during a suspend, unlike the clock behind
+/// `std::time::Instant`. Other systems are untested.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// The current time, in microseconds since an arbitrary moment before the process started.
+/// Returns the current monotonic time, in microseconds since an arbitrary point before the process started.
 pub(crate) fn now() -> Time {
     let now = clock_gettime(CLOCK);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -20,17 +21,18 @@ pub(crate) fn now() -> Time {
     Time(seconds * 1_000_000 + nanos / 1_000)
 }
 
-/// Seconds since 1970 by the system's clock, for the audit and for the overlap of tokens.
+/// Returns the wall clock time in seconds since the Unix epoch. Used, for example, for audit events and for the overlap
+/// period of rotated tokens.
 pub(crate) fn seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// The CPU time of the process without this thread.
+/// Returns the total CPU time used by all threads of the process except the current one.
 pub(crate) fn cpu_of_other_threads() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default().saturating_sub(cpu())
 }
 
-/// The CPU time of this thread.
+/// Returns the CPU time used by the current thread.
 pub(crate) fn cpu() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

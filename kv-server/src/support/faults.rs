@@ -1,6 +1,8 @@
-//! Injects faults into a running node: a stalled process, a disk that is slow, silent, full or failing, a panic.
+//! Fault injection for a running node: a stalled process, a panic, or a disk that is slow, unresponsive, full or
+//! failing.
 //!
-//! The node checks for them at the places where they would occur. `serve` uses [`Faults::default`], which has none.
+//! The node checks for each fault at the point where it would really occur. `serve` uses [`Faults::default`], which
+//! injects none.
 
 use std::{
     sync::{
@@ -13,10 +15,10 @@ use std::{
 
 use kv_core::disk::{DiskError, DiskErrorKind};
 
-/// Interval at which a stalled thread checks whether it may go on.
+/// Interval at which a stalled thread checks whether it can resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The faults of one node. Clones share them.
+/// A handle for injecting faults into one node. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     state: Arc<FaultState>,
@@ -26,10 +28,10 @@ pub struct Faults {
 struct FaultState {
     log_stalls: AtomicBool,
     log_fails: AtomicBool,
-    /// Microseconds.
+    /// Delay added to each WAL sync, in microseconds.
     log_delay: AtomicU64,
     disk_full: AtomicBool,
-    /// 0 for no limit.
+    /// Upper limit on the reported free disk space in bytes, or 0 for no limit.
     disk_free_max: AtomicU64,
     clock_ahead_seconds: AtomicU64,
     paused: AtomicBool,
@@ -38,68 +40,70 @@ struct FaultState {
 }
 
 impl Faults {
-    /// Makes the log's disk stop answering until [`Faults::resume_log`].
+    /// Makes writes to the write-ahead log hang until [`Faults::resume_log`] is called.
     pub fn stall_log(&self) {
         self.state.log_stalls.store(true, Ordering::Release);
     }
 
-    /// Makes the log's disk answer again.
+    /// Resumes writes to the write-ahead log after [`Faults::stall_log`].
     pub fn resume_log(&self) {
         self.state.log_stalls.store(false, Ordering::Release);
     }
 
-    /// Delays each sync of the log from now on. Zero ends the delay.
+    /// Adds `delay` to every subsequent sync of the write-ahead log. A zero delay removes the fault.
     pub fn slow_log(&self, delay: Duration) {
         let micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         self.state.log_delay.store(micros, Ordering::Release);
     }
 
-    /// Makes the disk appear full, or no longer. The node notices within about a second.
+    /// Sets whether the disk appears to be full. The node detects the change within about a second.
     pub fn fill_disk(&self, is_full: bool) {
         self.state.disk_full.store(is_full, Ordering::Release);
     }
 
-    /// Makes the disk appear to have at most so many bytes free. Zero ends that.
+    /// Makes the disk appear to have at most `free_bytes` of free space. Zero removes the limit.
     pub fn limit_disk(&self, free_bytes: u64) {
         self.state.disk_free_max.store(free_bytes, Ordering::Release);
     }
 
-    /// Makes the time of day in the node's status run ahead. Zero ends that.
+    /// Makes the wall clock time in the node's status run ahead by the given duration. Zero removes the offset.
     pub fn advance_clock(&self, by: Duration) {
         self.state.clock_ahead_seconds.store(by.as_secs(), Ordering::Release);
     }
 
-    /// Stalls the node from its next turn until [`Faults::resume`]. Its connections stay open.
+    /// Stalls the node's event loop, starting with its next turn, until [`Faults::resume`] is called. The node's
+    /// connections stay open.
     pub fn pause(&self) {
         self.state.paused.store(true, Ordering::Release);
     }
 
-    /// Ends a stall of the node.
+    /// Resumes a node that was stalled by [`Faults::pause`].
     pub fn resume(&self) {
         self.state.paused.store(false, Ordering::Release);
     }
 
-    /// Makes the next sync of the log fail.
+    /// Makes the next sync of the write-ahead log fail.
     pub fn fail_log(&self) {
         self.state.log_fails.store(true, Ordering::Release);
     }
 
-    /// Withdraws a failure that was requested by [`Faults::fail_log`] and has not happened yet.
+    /// Cancels a failure that was requested with [`Faults::fail_log`] and has not occurred yet.
     pub fn forget_failure(&self) {
         self.state.log_fails.store(false, Ordering::Release);
     }
 
-    /// Makes the next turn panic.
+    /// Makes the next turn of the node's event loop panic.
     pub fn panic_in_turn(&self) {
         self.state.turn_panics.store(true, Ordering::Release);
     }
 
-    /// Makes the next lookup in the key index panic, which takes its replica out of service.
+    /// Makes the next lookup in the key index panic, which takes the affected replica out of service.
     pub fn panic_in_lookup(&self) {
         self.state.lookup_panics.store(true, Ordering::Release);
     }
 
-    /// Called before a batch of the log is written. Waits while the disk is stalled, unless the node is ending.
+    /// Applies any injected WAL faults before a batch is written: blocks while the disk is stalled or slow, unless
+    /// `is_ending` returns true, and fails if a failure was requested.
     pub(crate) fn before_sync(&self, is_ending: impl Fn() -> bool) -> Result<(), DiskError> {
         block_while_set(&self.state.log_stalls, &is_ending);
         let delay = Duration::from_micros(self.state.log_delay.load(Ordering::Acquire));
@@ -113,7 +117,7 @@ impl Faults {
         Ok(())
     }
 
-    /// The free space to report, given the actual one.
+    /// Returns the free disk space to report, given the actual free `bytes`.
     pub(crate) fn disk_free(&self, bytes: u64) -> u64 {
         match self.state.disk_free_max.load(Ordering::Acquire) {
             _ if self.state.disk_full.load(Ordering::Acquire) => 0,
@@ -122,19 +126,20 @@ impl Faults {
         }
     }
 
-    /// The time since 1970 to report.
+    /// Returns the wall clock time to report, as a duration since the Unix epoch, including any injected offset.
     pub(crate) fn time_of_day(&self) -> Duration {
         let ahead = Duration::from_secs(self.state.clock_ahead_seconds.load(Ordering::Acquire));
         UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ahead)
     }
 
-    /// Called in a turn. Waits while the node is stalled, unless it is ending.
+    /// Applies any injected faults to an event loop turn: blocks while the node is paused, unless `is_ending` returns
+    /// true, and panics if requested.
     pub(crate) fn in_turn(&self, is_ending: impl Fn() -> bool) {
         block_while_set(&self.state.paused, &is_ending);
         assert!(!self.state.turn_panics.swap(false, Ordering::AcqRel), "by request");
     }
 
-    /// Called when a replica looks up a key.
+    /// Panics if a lookup panic was requested. Called whenever a replica looks up a key.
     pub(crate) fn in_lookup(&self) {
         assert!(!self.state.lookup_panics.swap(false, Ordering::AcqRel), "by request");
     }

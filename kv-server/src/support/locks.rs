@@ -1,9 +1,9 @@
-//! Locks that outlive a panic.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, also one whose last holder panicked. A panic that leaves the node's state unknown stops the node, and the
-/// other threads need the lock until they have ended.
+/// Locks a mutex, ignoring poisoning. A panic that leaves the node's state unknown stops the node anyway, and the other
+/// threads still need the lock until they exit.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -6,10 +6,10 @@ use kv_core::types::Time;
 
 use crate::support::{clock, locks::lock};
 
-/// Shortest time between two messages of one kind.
+/// Minimum interval between two log messages of the same kind, in microseconds.
 const INTERVAL_MICROS: u64 = 1_000_000;
 
-/// Limits one kind of message to one a second.
+/// Limits one kind of log message to at most one per second.
 #[derive(Debug, Default)]
 pub(crate) struct LogRateLimit {
     state: Mutex<State>,
@@ -22,8 +22,8 @@ struct State {
 }
 
 impl LogRateLimit {
-    /// Whether to log now. Returns how many messages were suppressed since the last one, or `None` if that was less
-    /// than a second ago.
+    /// Checks whether a message may be logged now. If so, returns the number of messages suppressed since the last one.
+    /// Returns `None` if the last one was logged less than a second ago.
     pub(crate) fn check(&self) -> Option<u64> {
         self.at(clock::now())
     }

@@ -1,4 +1,5 @@
-//! Small tools that every other folder uses: the clock, the decision to stop, and the faults and partitions that tests inject.
+//! Small utilities used throughout the crate: the clock, the stop signal, and the faults and network partitions that
+//! tests inject.
 
 pub(crate) mod caught_panic;
 pub(crate) mod clock;

@@ -1,8 +1,8 @@
-//! The limit of files and sockets that this process may have open.
+//! The limit on the number of files and sockets that this process may have open.
 
 use rustix::process::{Resource, getrlimit};
 
-/// The soft limit, which is the one that the system enforces.
+/// Returns the process's soft limit on open file descriptors, which is the limit that the system enforces.
 pub(crate) fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

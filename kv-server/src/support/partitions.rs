@@ -1,7 +1,7 @@
-//! Allows or cuts links between nodes, so that a playground or a test can partition a cluster.
+//! Cuts and restores links between nodes, so that a playground or a test can partition a cluster.
 //!
-//! Each node's connections to and from peers check them: they are not opened while their link is cut, and are closed
-//! when it is cut. `serve` uses [`Links::default`], which allows all.
+//! Each node's inbound and outbound peer connections check the link state: a connection is closed when its link is cut,
+//! and is not reopened until the link is restored. `serve` uses [`Links::default`], which allows all links.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,8 @@ use tokio::sync::watch;
 
 use crate::support::locks::lock;
 
-/// The links of a cluster. Clones share them, so that nodes of one process see the same ones.
+/// Controls which nodes of a cluster can communicate, for simulating network partitions. Clones share the same state,
+/// so that all nodes in a process see the same partitions.
 #[derive(Clone, Debug)]
 pub struct Links {
     cut: Arc<Mutex<BTreeSet<(NodeId, NodeId)>>>,
@@ -27,7 +28,7 @@ impl Default for Links {
 }
 
 impl Links {
-    /// Cuts every link between a node of one group and a node of the other, in both directions.
+    /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
     pub fn partition(&self, one: &[NodeId], other: &[NodeId]) {
         let mut cut = lock(&self.cut);
         for a in one {
@@ -40,28 +41,28 @@ impl Links {
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Cuts the direction from `from` to `to` only.
+    /// Cuts the link from `from` to `to`, leaving the opposite direction intact.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         lock(&self.cut).insert((from, to));
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Allows every link again.
+    /// Restores all links that were cut.
     pub fn heal(&self) {
         lock(&self.cut).clear();
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Whether `from` may send to `to`.
+    /// Returns whether node `from` may send to node `to`.
     #[must_use]
     pub fn allows(&self, from: NodeId, to: NodeId) -> bool {
         !lock(&self.cut).contains(&(from, to))
     }
 
-    /// Waits until `from` may send to `to`, or may not any more.
+    /// Waits until the link from `from` to `to` is restored if `allowed` is true, or cut if it is false.
     pub(crate) async fn until(&self, from: NodeId, to: NodeId, allowed: bool) {
         let mut changes = self.changes.subscribe();
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let _closed = changes.wait_for(|_| self.allows(from, to) == allowed).await;
     }
 }

@@ -1,23 +1,24 @@
-//! Logs steps of a thread that took too long.
+//! Logs operations that take too long.
 
 use std::time::{Duration, Instant};
 
 use crate::support::log_rate_limit::LogRateLimit;
 
-/// Logs slow steps of one thread: a turn, a sync, the preparation of a segment. They delay requests and can cause
-/// elections.
+/// Logs slow operations on one thread, such as an event loop turn, a WAL sync or the preparation of a WAL segment.
+/// These delay requests and can trigger elections.
 pub(crate) struct SlowStepLogger {
     threshold: Duration,
     log_limit: LogRateLimit,
 }
 
 impl SlowStepLogger {
-    /// Logs steps that take at least this long.
+    /// Creates a logger for operations that take at least `threshold`.
     pub(crate) fn new(threshold: Duration) -> Self {
         Self { threshold, log_limit: LogRateLimit::default() }
     }
 
-    /// Returns how long a step took that began at `began`. Logs a slow one, at most one a second.
+    /// Returns the time elapsed since `began`, and logs a warning about operation `what` if it was slow. Logs at most
+    /// once per second.
     pub(crate) fn measure(&self, what: &'static str, began: Instant) -> Duration {
         let took = began.elapsed();
         if took >= self.threshold

@@ -1,7 +1,8 @@
-//! Why and how a node ends, with the exit code and a message for the operator.
+//! Why and how a node stops, including the exit code and the message for the operator.
 //!
-//! Invariant: a panic never leaves a node running in part. The core takes a replica out of service if its work panics.
-//! Any other panic, in a turn, a thread or a task that the node needs, stops the node with a message and an exit code.
+//! Invariant: a panic never leaves a node partially running. If a replica's work panics, the core takes that replica
+//! out of service. Any other panic, in the event loop or in a thread or task that the node depends on, stops the node
+//! with a message and an exit code.
 
 use std::{
     any::Any,
@@ -23,26 +24,26 @@ use tokio::sync::watch;
 
 use crate::support::{caught_panic, locks::lock};
 
-/// The kind of failure. Each has its own exit code.
+/// The category of a node failure. Each category has its own process exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// A bug, or an error without a code of its own.
+    /// A bug, or an error that has no dedicated exit code.
     Internal,
     /// The configuration is invalid.
     Configuration,
-    /// The data directory belongs to another node or cluster, is in use, was wiped, is an older copy, or has an unknown
-    /// format.
+    /// The data directory can't be used: it belongs to another node or cluster, is in use, was wiped, is a stale copy,
+    /// or has an unknown format.
     DataDirectory,
-    /// The data on disk is damaged.
+    /// The data on disk is corrupt.
     Damaged,
-    /// An address can't be listened on.
+    /// The node can't listen on a configured address.
     Address,
     /// The disk failed while the node was running.
     Disk,
 }
 
 impl Trouble {
-    /// The exit code of the process.
+    /// Returns the process exit code for this category of failure.
     #[must_use]
     pub fn exit_code(self) -> u8 {
         match self {
@@ -56,32 +57,32 @@ impl Trouble {
     }
 }
 
-/// Why a node did not start or stopped by itself, and what to do about it.
+/// An error that prevented a node from starting or forced it to stop, with advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// The kind.
+    /// The category of the failure, which determines the exit code.
     pub trouble: Trouble,
-    /// The message for the operator.
+    /// A message for the operator that explains the failure and what to do about it.
     pub message: String,
 }
 
 impl Failure {
-    /// A failure with its message.
+    /// Creates a failure with the given category and message.
     pub fn new(trouble: Trouble, message: impl Into<String>) -> Self {
         Self { trouble, message: message.into() }
     }
 
-    /// Damage on disk, with everything that can be done about it today.
+    /// Creates a failure for corrupt data on disk, with advice on all currently available remedies.
     ///
-    /// The message never recommends an older copy of the directory. A node that starts from one has forgotten votes and
-    /// acknowledgements, and could help to lose acknowledged writes.
+    /// The message never recommends an older copy of the directory. A node started from such a copy is missing votes
+    /// and acknowledgements that it gave, which could cause acknowledged writes to be lost.
     pub(crate) fn damaged(what: impl fmt::Display) -> Self {
         Self::new(Trouble::Damaged, format!("{what}. {CORRUPTION_ADVICE}. {}", replacement_advice(&"ID")))
     }
 }
 
-/// Advice for a node whose data is damaged.
+/// Advice for the operator of a node whose data is corrupt.
 const CORRUPTION_ADVICE: &str = "Keep the directory as it is, and check the disk. The node can't rejoin, and an \
      older copy of the directory must never be started, since it is missing writes that the node acknowledged. If \
      most nodes are damaged, don't wipe any directory, and run `kv-server recover`. If not, replace this node";
@@ -117,23 +118,25 @@ impl From<DiskError> for Failure {
     }
 }
 
-/// The error with which a node that stops ends scans and watches, and refuses requests for which it has no room.
+/// Returns the error that a stopping node uses to terminate scans and watches, and to reject requests for which it has
+/// no capacity.
 pub(crate) fn stopping() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, "the node is shutting down; continue on another node")
 }
 
-/// How a node is to end, or has ended.
+/// The way in which a node stops or has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Transfer leaderships and complete accepted requests first.
+    /// A graceful shutdown: the node first transfers its leaderships and completes the requests it accepted.
     Shutdown,
-    /// End immediately, without a flush.
+    /// The node stops immediately, without flushing.
     Kill,
-    /// The node can't continue. It acknowledges nothing more.
+    /// The node can't continue because of a failure, and acknowledges no further requests.
     Failed(Failure),
 }
 
-/// Decides how a node ends. The first final decision stays.
+/// Signals that a node must stop, and records why. A graceful shutdown can be escalated, but the first kill or failure
+/// is final.
 #[derive(Debug)]
 pub(crate) struct StopSignal {
     deciding: Mutex<()>,
@@ -148,7 +151,8 @@ impl Default for StopSignal {
 }
 
 impl StopSignal {
-    /// Requests an end. A shutdown may still become a kill or a failure, which are final.
+    /// Requests that the node stop. A graceful shutdown can later be escalated to a kill or a failure, both of which
+    /// are final.
     pub(crate) fn request(&self, ending: Ending) {
         let _deciding = lock(&self.deciding);
         self.ending.send_if_modified(|current| match current {
@@ -160,12 +164,12 @@ impl StopSignal {
         });
     }
 
-    /// Ends the node with a failure.
+    /// Stops the node with a failure of the given category and message.
     pub(crate) fn fail(&self, trouble: Trouble, message: impl Into<String>) {
         self.fail_with(Failure::new(trouble, message));
     }
 
-    /// The same, with an existing [`Failure`].
+    /// Logs the given [`Failure`] and stops the node with it.
     pub(crate) fn fail_with(&self, failure: Failure) {
         if !self.is_abrupt() {
             tracing::error!(error = %failure, "the node is shutting down");
@@ -173,7 +177,8 @@ impl StopSignal {
         self.request(Ending::Failed(failure));
     }
 
-    /// Ends a node that was removed from its cluster. An operator has asked for that, so the log has no error.
+    /// Stops a node that was removed from its cluster. An operator requested the removal, so it isn't logged as an
+    /// error.
     pub(crate) fn retire(&self, failure: Failure) {
         if !self.is_abrupt() {
             tracing::info!("this node was removed from the cluster, and is shutting down");
@@ -182,38 +187,39 @@ impl StopSignal {
         self.request(Ending::Failed(failure));
     }
 
-    /// Whether it ends for that reason.
+    /// Returns whether the node is stopping because it was removed from its cluster.
     pub(crate) fn is_retired(&self) -> bool {
         self.is_retired.load(Ordering::Acquire)
     }
 
-    /// Ends the node because a part of it panicked, which leaves its state unknown.
+    /// Stops the node because the component `what` panicked, which leaves the node's state unknown.
     pub(crate) fn panicked(&self, what: &str, panic: &(dyn Any + Send)) {
         self.fail(Trouble::Internal, format!("{what} panicked, which is a bug: {}", caught_panic::message(panic)));
     }
 
-    /// The current decision.
+    /// Returns how the node is stopping, or `None` if no stop was requested.
     pub(crate) fn ending(&self) -> Option<Ending> {
         self.ending.borrow().clone()
     }
 
-    /// Whether the node ends immediately, without a shutdown.
+    /// Returns whether the node is stopping immediately because of a kill or a failure, as opposed to a graceful
+    /// shutdown.
     pub(crate) fn is_abrupt(&self) -> bool {
         matches!(&*self.ending.borrow(), Some(Ending::Kill | Ending::Failed(_)))
     }
 
-    /// Waits until an end is requested.
+    /// Waits until any kind of stop is requested.
     pub(crate) async fn requested(&self) {
         self.wait(|ending| ending.is_some()).await;
     }
 
-    /// Waits until the node is to end immediately.
+    /// Waits until the node must stop immediately because of a kill or a failure.
     pub(crate) async fn until_abrupt(&self) {
         self.wait(|ending| matches!(ending, Some(Ending::Kill | Ending::Failed(_)))).await;
     }
 
     async fn wait(&self, condition: impl FnMut(&Option<Ending>) -> bool) {
-        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        // The sender lives as long as `self`, so this only returns once the condition holds.
         let mut ending = self.ending.subscribe();
         let _closed = ending.wait_for(condition).await;
     }

@@ -1,4 +1,4 @@
-//! A node reports to its operator by its [`status`], its [`metrics`], its [`vitals`] and its [`audit`] log.
+//! A node's reporting to operators: its [`status`], [`metrics`], recent statistics ([`vitals`]) and [`audit`] log.
 
 pub(crate) mod audit;
 pub(crate) mod metrics;

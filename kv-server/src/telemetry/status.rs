@@ -1,4 +1,4 @@
-//! The status of a node as of one turn.
+//! A node's status, captured in one turn of its event loop.
 
 use std::sync::Arc;
 
@@ -13,65 +13,65 @@ use kv_core::{
 
 use super::vitals::disruptions::Cause;
 
-/// The status that the event loop reports.
+/// A snapshot of a node's status, produced by its event loop.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    /// Status of the core; `None` until the cluster is founded.
+    /// The core's status, or `None` until the cluster is bootstrapped.
     pub(crate) node: Option<NodeStatus>,
-    /// Whether the node is slow only because its zone is far from the others.
+    /// Whether the node is slow only because its zone is far from the other zones.
     pub(crate) is_distant: bool,
-    /// The cause of each recent disruption.
+    /// The cause of each recent disruption (an election, restart or broken connection).
     pub(crate) disruptions: Vec<Cause>,
-    /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
+    /// The changes that the cluster is about to make automatically. Only set on the meta shard's leader.
     pub(crate) planner: Option<PlannerStatus>,
-    /// At that leader too: the last backup and the last restore.
+    /// Information about the last backup and the last restore. Only set on the meta shard's leader.
     pub(crate) backups: Option<BackupNotes>,
-    /// The snapshots that the node coordinates or pins.
+    /// The status of the snapshots that the node coordinates or holds pinned state for.
     pub(crate) snapshots: SnapshotStatus,
-    /// The failures that the cluster can bear, as this node sees it.
+    /// How many node and zone failures the cluster can tolerate, from this node's point of view.
     pub(crate) tolerance: Tolerance,
-    /// Users and audit events, if the node has a replica of the meta shard.
+    /// The users and audit events, if the node has a replica of the meta shard.
     pub(crate) user_store: Option<Arc<UserStore>>,
-    /// The changes of members that the node's map shows.
+    /// The membership state and ongoing changes, such as moves and splits, according to the node's shard map.
     pub(crate) members: Members,
-    /// The number of shards on that map.
+    /// Number of shards in the node's shard map.
     pub(crate) map_shards: usize,
-    /// The standing decisions of administrators, if the node has a replica of the meta shard.
+    /// The cluster policy set by administrators, if the node has a replica of the meta shard.
     pub(crate) policy: Option<Policy>,
-    /// The settings that can change; `None` until the cluster is founded.
+    /// The settings that can be changed at runtime, or `None` until the cluster is bootstrapped.
     pub(crate) settings: Option<SettingSync>,
-    /// Whether the node serves requests.
+    /// Whether the node is ready to serve requests.
     pub(crate) ready: bool,
-    /// Whether all its replicas have caught up, so that the next node may be stopped.
+    /// Whether all of the node's replicas have caught up, so that it is safe to stop the next node.
     pub(crate) caught_up: bool,
-    /// The share of a core that the event loop used in the last minute.
+    /// The fraction of a CPU core that the event loop used over the last minute.
     pub(crate) loop_cores: f64,
-    /// Events that wait for a turn.
+    /// Number of events waiting for the next event loop turn.
     pub(crate) inbox_events: usize,
-    /// Requests that are not answered yet.
+    /// Number of requests that were accepted but have no response yet.
     pub(crate) requests_outstanding: usize,
-    /// Bytes of responses that clients have not read.
+    /// Number of response bytes that clients have not read yet.
     pub(crate) unread_bytes: usize,
-    /// Bytes of open calls and incomplete messages.
+    /// Number of bytes held by open calls and partially received messages.
     pub(crate) request_bytes: usize,
-    /// Messages in the queues to peers.
+    /// Number of messages queued for sending to peers.
     pub(crate) peer_queue_messages: usize,
-    /// Memory of the indexes of checkpoint files.
+    /// Memory used by the indexes of checkpoint files, in bytes.
     pub(crate) index_bytes: u64,
-    /// The limit of that memory.
+    /// The memory limit for the indexes of checkpoint files, in bytes.
     pub(crate) index_bytes_max: u64,
-    /// Free bytes on the disk of the data directory.
+    /// Free space on the disk that holds the data directory, in bytes.
     pub(crate) disk_free_bytes: u64,
-    /// Size of the log's segments in bytes.
+    /// Total size of the WAL segments, in bytes.
     pub(crate) log_bytes: u64,
-    /// Blocks of the log that were written and synced since the node started.
+    /// Number of WAL blocks written and synced since the node started.
     pub(crate) log_syncs: u64,
-    /// Bytes of these blocks.
+    /// Number of bytes written to the WAL since the node started.
     pub(crate) log_written_bytes: u64,
 }
 
 impl Report {
-    /// Status of the replicas, ascending by shard.
+    /// Returns the status of the node's replicas, sorted by shard id.
     pub(crate) fn shards(&self) -> &[ShardStatus] {
         self.node.as_ref().map_or(&[], |node| &node.shards)
     }

@@ -1,10 +1,10 @@
-//! Continues the traces of callers, and sends their spans to an OpenTelemetry collector.
+//! Continues clients' distributed traces, and exports the spans to an OpenTelemetry collector.
 //!
-//! A node begins no trace. A call with a sampled `traceparent` runs with a [`Trace`] in its task, and each [`span`] on its way
-//! becomes a child of that. No span has a key or a value.
+//! A node never starts a trace. A call with a sampled `traceparent` header runs with a task-local [`Trace`], and each
+//! [`span`] along its path becomes a child of that trace. Spans never contain keys or values.
 //!
-//! By default spans are sent every 5 s, and dropped while 2,048 are waiting. The single steps of a transaction are not
-//! traced.
+//! By default, spans are exported every 5 s, and new spans are dropped while 2,048 are queued. The individual steps of
+//! a transaction are not traced.
 
 use std::{
     collections::HashMap,
@@ -35,22 +35,24 @@ use tonic::metadata::MetadataMap;
 
 use crate::support::{clock, locks::lock};
 
-/// Calls that a node traces in a second. It serves further ones without a trace.
+/// Maximum number of calls that a node traces per second. Additional calls are served without tracing.
 const CALLS_PER_SECOND_MAX: u32 = 100;
-/// How long a node that stops waits for the collector.
+/// How long a stopping node waits for its remaining spans to reach the collector.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local!(static CURRENT: Option<Trace>);
 
-/// The exporter of a node. Its thread sends batches, and drops spans while 2,048 wait.
+/// A node's OpenTelemetry span exporter. A background thread sends the spans in batches, and new spans are dropped
+/// while 2,048 are queued.
 pub(crate) struct Traces {
     provider: SdkTracerProvider,
-    /// The present second, and its traced calls.
+    /// The current second, and the number of calls that requested tracing during it.
     rate_window: Mutex<(u64, u32)>,
 }
 
 impl Traces {
-    /// Must be called in the runtime that is to hold the connection.
+    /// Starts exporting spans to the collector at `url`. Must be called within the runtime that will drive the
+    /// connection.
     pub(crate) fn start(url: &str) -> std::io::Result<Arc<Self>> {
         let exporter =
             SpanExporter::builder().with_tonic().with_endpoint(url).build().map_err(std::io::Error::other)?;
@@ -60,7 +62,7 @@ impl Traces {
         Ok(Arc::new(Self { provider, rate_window: Mutex::default() }))
     }
 
-    /// Has each call of these routes run with the trace of its caller.
+    /// Wraps `routes` so that each call runs within its client's trace. Returns them unchanged if tracing is disabled.
     pub(crate) fn wrap(traces: Option<&Arc<Self>>, routes: Router) -> Router {
         let Some(traces) = traces.cloned() else { return routes };
         routes.layer(from_fn(move |request: Request, next: Next| {
@@ -68,7 +70,8 @@ impl Traces {
         }))
     }
 
-    /// The trace that a caller's headers ask for, within the limit of traced calls.
+    /// Extracts the trace context from a request's headers. Returns `None` if there is no sampled trace or the rate
+    /// limit for traced calls is exceeded.
     pub(crate) fn of_caller(&self, headers: &HeaderMap) -> Option<Trace> {
         let field = |name: &str| Some((name.to_owned(), headers.get(name)?.to_str().ok()?.to_owned()));
         let fields: HashMap<_, _> = [field("traceparent")?].into_iter().chain(field("tracestate")).collect();
@@ -82,7 +85,7 @@ impl Traces {
         (begun.1 <= CALLS_PER_SECOND_MAX).then(|| Trace { tracer: self.provider.tracer("kv"), parent })
     }
 
-    /// Sends the spans that wait.
+    /// Flushes the queued spans and shuts down the exporter.
     pub(crate) async fn finish(&self) {
         let provider = self.provider.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await
@@ -92,14 +95,15 @@ impl Traces {
     }
 }
 
-/// The name of the service, in OpenTelemetry's order: its own variable, then `OTEL_RESOURCE_ATTRIBUTES`, then the default.
+/// Returns the service name using OpenTelemetry's precedence: `OTEL_SERVICE_NAME` (passed as `variable`), then
+/// `OTEL_RESOURCE_ATTRIBUTES`, then the default `kv`.
 fn service_name(variable: Option<String>, attributes: &Resource) -> String {
     let attribute = attributes.get(&Key::from_static_str("service.name")).map(|name| name.to_string());
     let mut given = variable.into_iter().chain(attribute);
     given.find(|name| !name.is_empty()).unwrap_or_else(|| "kv".to_owned())
 }
 
-/// A place in a trace.
+/// The context of an active trace: the tracer, and the span that new spans become children of.
 #[derive(Clone)]
 pub(crate) struct Trace {
     tracer: SdkTracer,
@@ -107,12 +111,12 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    /// That of this task.
+    /// Returns the current task's trace context, if any.
     pub(crate) fn current() -> Option<Self> {
         CURRENT.try_with(Clone::clone).ok().flatten()
     }
 
-    /// The metadata with which another node goes on from here.
+    /// Returns the gRPC metadata that propagates this trace context to another node.
     pub(crate) fn metadata(&self) -> MetadataMap {
         let mut fields = HashMap::<String, String>::new();
         TraceContextPropagator::new().inject_context(&self.parent, &mut fields);
@@ -120,12 +124,13 @@ impl Trace {
     }
 }
 
-/// Runs work with a trace.
+/// Runs `work` with `trace` as its task-local trace context.
 pub(crate) fn within<W: Future>(trace: Option<Trace>, work: W) -> impl Future<Output = W::Output> {
     CURRENT.scope(trace, work)
 }
 
-/// Runs work of a node in a span with a numeric attribute or none, if its task has a trace.
+/// Runs `work` in a new child span if the current task has a trace. The span records the node's id and the optional
+/// numeric `attribute`.
 pub(crate) async fn span<T>(
     name: &'static str,
     kind: SpanKind,
@@ -140,7 +145,7 @@ pub(crate) async fn span<T>(
     let own = parent.with_span(builder.start_with_context(&tracer, &parent));
     let result = within(Some(Trace { tracer, parent: own.clone() }), work).await;
     if let Err(error) = &result {
-        // The message may name a key.
+        // Omit the error message, because it may contain a key.
         own.span().set_status(Status::error(format!("{}, {:?}", error.kind().name(), error.outcome())));
     }
     own.span().end();

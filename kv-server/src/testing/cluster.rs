@@ -1,4 +1,4 @@
-//! Starts the nodes of a [`TestCluster`], kills and restarts them, and cuts their links.
+//! Starts, kills and restarts the nodes of a [`TestCluster`], and partitions them.
 
 use std::{
     collections::BTreeMap,
@@ -25,19 +25,20 @@ use crate::{
     },
 };
 
-/// Attempts to bind a port again after a restart. Another process may use it in the meantime.
+/// Maximum number of attempts to rebind a port when a node restarts. Another process may be using the port temporarily.
 const BIND_ATTEMPTS: u32 = 50;
-/// Pause between these attempts.
+/// Delay between attempts to rebind a port.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Several nodes in one process. Dropping it kills them and removes their data, unless it was given a directory.
+/// An in-process cluster for tests. Dropping it kills the nodes and deletes their data, unless the caller supplied the
+/// data directory.
 #[derive(Debug)]
 pub struct TestCluster {
     pub(super) nodes: BTreeMap<NodeId, NodeSlot>,
     pub(super) links: Links,
     pub(super) data: PathBuf,
     pub(super) certificates: Option<Certificates>,
-    /// Removes the directory when it is dropped.
+    /// The temporary data directory, if one was created. It is deleted on drop.
     _temporary: Option<TempDir>,
 }
 
@@ -46,11 +47,11 @@ pub(super) struct NodeSlot {
     pub(super) config: Config,
     pub(super) addresses: Addresses,
     pub(super) server: Option<Server>,
-    /// Keeps its ports from other tests while it is down.
+    /// Sockets that reserve the node's ports while it is down, so that other tests can't take them.
     pub(super) reserved: Vec<TcpSocket>,
 }
 
-/// The certificates of a cluster. They are removed with it, and are never among its data.
+/// The TLS certificates of a test cluster. They are stored apart from its data and deleted when the cluster is dropped.
 #[derive(Debug)]
 pub(super) struct Certificates {
     pub(super) authority: PathBuf,
@@ -59,20 +60,21 @@ pub(super) struct Certificates {
 }
 
 impl TestCluster {
-    /// Starts `nodes` nodes with default settings and waits until they are ready.
+    /// Starts a cluster of `nodes` nodes with default settings, and waits until they are ready.
     ///
     /// # Errors
-    /// If a node can't be started.
+    /// Fails if a node can't be started.
     pub async fn start(nodes: u64) -> Result<Self, Failure> {
         Self::start_with(nodes, None, |_| {}).await
     }
 
-    /// Starts `nodes` nodes with configurations changed by `change`, and waits until they are ready. Their data stays
-    /// in the directory. If it has the data of an earlier cluster, nodes that joined that one start too, and those that
-    /// were removed from it do not.
+    /// Starts a cluster of `nodes` nodes, applying `change` to each node's configuration, and waits until they are
+    /// ready. If a `data` directory is given, the data is kept there after the cluster is dropped. If that directory
+    /// holds an earlier cluster, nodes that joined that cluster are also started, and nodes that were removed from it
+    /// are not.
     ///
     /// # Errors
-    /// If a node can't be started, or ends before it is ready.
+    /// Fails if a node can't be started, or fails before it is ready.
     pub async fn start_with(
         nodes: u64,
         data: Option<PathBuf>,
@@ -83,7 +85,8 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// Starts the nodes. It is not generic, so that each test compiles only its own `change`.
+    /// Starts the nodes without waiting for them. This is the non-generic part of `start_with`, so that each test only
+    /// compiles its own `change` closure.
     fn launch(nodes: u64, data: Option<PathBuf>, change: &mut dyn FnMut(&mut Config)) -> Result<Self, Failure> {
         let (data, temporary) = match data {
             Some(data) => (data, None),
@@ -99,7 +102,7 @@ impl TestCluster {
         let directories: BTreeMap<_, _> =
             initial_members.filter(|(id, _)| !left.removed.contains(id)).chain(left.joined.clone()).collect();
 
-        // All ports for peers are bound first, because each node's configuration needs the addresses of all.
+        // Bind all peer ports first, because each node's configuration needs the addresses of all nodes.
         let mut ports = BTreeMap::new();
         for id in directories.keys() {
             ports.insert(*id, listener::bind("peers", LOOPBACK, false)?);
@@ -131,7 +134,7 @@ impl TestCluster {
     /// Waits until every running node is ready.
     ///
     /// # Errors
-    /// If a node ends before.
+    /// Fails if a node fails before it is ready.
     pub async fn ready(&self) -> Result<(), Failure> {
         for server in self.nodes.values().filter_map(|slot| slot.server.as_ref()) {
             server.ready().await;
@@ -142,48 +145,48 @@ impl TestCluster {
         Ok(())
     }
 
-    /// The nodes' ids.
+    /// Returns the ids of the cluster's nodes, including those that are not running.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         self.nodes.keys().map(|id| id.0)
     }
 
-    /// The server of a node, if it is running.
+    /// Returns a node's server, or `None` if the node doesn't exist or is not running.
     #[must_use]
     pub fn server(&self, node: u64) -> Option<&Server> {
         self.nodes.get(&NodeId(node))?.server.as_ref()
     }
 
-    /// The addresses of a node. They stay the same when it is restarted.
+    /// Returns the addresses of a node, which stay the same across restarts.
     #[must_use]
     pub fn addresses(&self, node: u64) -> Option<Addresses> {
         Some(self.nodes.get(&NodeId(node))?.addresses)
     }
 
-    /// The data directory of a node.
+    /// Returns the path of a node's data directory.
     #[must_use]
     pub fn data(&self, node: u64) -> PathBuf {
         let slot = self.nodes.get(&NodeId(node));
         slot.map_or_else(|| self.data.join(node.to_string()), |slot| slot.config.data.clone())
     }
 
-    /// The directory that contains all nodes' data.
+    /// Returns the directory that contains the data directories of all nodes.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.data
     }
 
-    /// Connects a client that knows all nodes.
+    /// Connects a client that is configured with the addresses of all nodes.
     ///
     /// # Errors
-    /// If no node answers.
+    /// Fails if no node responds.
     pub async fn client(&self) -> kv_client::Result<Client> {
         self.builder()?.connect().await
     }
 
-    /// Ends the threads of a node where they are, without a flush.
+    /// Kills a node, stopping its threads immediately without flushing.
     ///
     /// # Errors
-    /// If there is no such node, or it is not running.
+    /// Fails if the node doesn't exist or is not running.
     pub fn kill(&mut self, node: u64) -> Result<(), Failure> {
         let slot = self.slot(node)?;
         match slot.server.take() {
@@ -197,10 +200,11 @@ impl TestCluster {
         }
     }
 
-    /// Starts a node again on its ports and its data. It is ready some moments later.
+    /// Restarts a stopped node with the same ports and data. Returns without waiting for the node to become ready.
     ///
     /// # Errors
-    /// If there is no such node, it is running, or its data or an address is refused.
+    /// Fails if the node doesn't exist or is already running, or if its data directory or one of its addresses can't be
+    /// used.
     pub fn restart(&mut self, node: u64) -> Result<(), Failure> {
         let slot = self.slot(node)?;
         if slot.server.is_some() {
@@ -217,25 +221,25 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Changes the configuration of a node from its next start on.
+    /// Modifies a node's configuration. The change takes effect at the node's next restart.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node doesn't exist.
     pub fn configure(&mut self, node: u64, change: impl FnOnce(&mut Config)) -> Result<(), Failure> {
         change(&mut self.slot(node)?.config);
         Ok(())
     }
 
-    /// The faults of a node. They persist when it is restarted.
+    /// Returns the handle for injecting faults into a node. Injected faults persist across restarts.
     #[must_use]
     pub fn faults(&self, node: u64) -> Option<&Faults> {
         Some(&self.nodes.get(&NodeId(node))?.config.faults)
     }
 
-    /// Cuts all links between the nodes of two groups, in both directions.
+    /// Cuts all links between the nodes in `one` and the nodes in `other`, in both directions.
     ///
     /// # Errors
-    /// If there is no such node. Nothing is cut then.
+    /// Fails without cutting anything if one of the nodes doesn't exist.
     pub fn partition(&self, one: &[u64], other: &[u64]) -> Result<(), Failure> {
         let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let (one, other) = (ids(one), ids(other));
@@ -246,10 +250,10 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Cuts the direction from one node to another only.
+    /// Cuts the link from node `from` to node `to`, leaving the opposite direction intact.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if either node doesn't exist.
     pub fn cut_one_way(&self, from: u64, to: u64) -> Result<(), Failure> {
         let (from, to) = (NodeId(from), NodeId(to));
         if let Some(unknown) = [from, to].into_iter().find(|node| !self.nodes.contains_key(node)) {
@@ -259,7 +263,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Restores all links.
+    /// Restores all links between nodes that were cut.
     pub fn heal(&self) {
         self.links.heal();
     }
@@ -277,7 +281,8 @@ impl TestCluster {
 
 pub(super) const LOOPBACK: &str = "127.0.0.1:0";
 
-/// Binds a port without listening. Linux then refuses connections to it, and gives it only to a listener that names it.
+/// Reserves a port by binding it without listening. Linux then refuses connections to the port, and only assigns it to
+/// a listener that requests it explicitly. Returns `None` on other systems.
 fn reserve(address: SocketAddr) -> Option<TcpSocket> {
     let socket = TcpSocket::new_v4().ok().filter(|_| cfg!(target_os = "linux"))?;
     socket.set_reuseaddr(true).and_then(|()| socket.bind(address)).ok().map(|()| socket)

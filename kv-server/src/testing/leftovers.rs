@@ -1,4 +1,4 @@
-//! Reads which members an earlier cluster has left in a directory.
+//! Reads the membership of an earlier test cluster from its data directory.
 
 use std::{fs, path::Path};
 
@@ -11,8 +11,7 @@ use kv_core::{
 
 use crate::disk::RealFiles;
 
-/// The nodes whose data an earlier cluster has left in a directory, with their own directories: those that joined it,
-/// and whether founding members were removed.
+/// Scans the node directories in `data` to find which nodes joined an earlier cluster and which were removed from it.
 pub(super) fn read_previous_members(data: &Path) -> PreviousMembers {
     let mut left = PreviousMembers::default();
     let mut newest: Option<ShardMap> = None;
@@ -42,7 +41,8 @@ pub(super) fn read_previous_members(data: &Path) -> PreviousMembers {
     left
 }
 
-/// The members that an earlier cluster had besides those of its founding, and those that it has no longer.
+/// The membership changes of an earlier test cluster: the nodes that joined after bootstrap, with their data
+/// directories, and the nodes that were removed.
 #[derive(Default)]
 pub(super) struct PreviousMembers {
     pub(super) joined: Vec<(NodeId, std::path::PathBuf)>,

@@ -1,4 +1,4 @@
-//! Adds and removes nodes of a [`TestCluster`], as an operator does.
+//! Adds nodes to and removes nodes from a [`TestCluster`], the same way an operator would.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,23 +23,25 @@ use crate::{
     },
 };
 
-/// Pause between two looks at what is still waited for.
+/// Interval at which the progress of a membership change is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TestCluster {
-    /// Adds a node, and waits until it is a member and ready. Returns its id. Replicas come to it later.
+    /// Adds a node to the cluster, waits until it is a member and ready, and returns its id. Replicas are moved to it
+    /// later, in the background.
     ///
     /// # Errors
-    /// If the node can't be started, or the cluster does not take it.
+    /// Fails if the node can't be started or the cluster rejects it.
     pub async fn join(&mut self) -> Result<u64, Failure> {
         self.join_with(|_| {}, |_| {}).await
     }
 
-    /// Adds a node whose configuration is that of the first one, changed by `change`. `tell` hears what is waited for,
-    /// each time that it changes.
+    /// Adds a node to the cluster, waits until it is ready, and returns its id. Its configuration is a copy of the
+    /// first node's, modified by `change`. `on_progress` is called with a description of what the node is waiting for
+    /// whenever that changes.
     ///
     /// # Errors
-    /// If the node can't be started, or the cluster does not take it.
+    /// Fails if the node can't be started or the cluster rejects it.
     pub async fn join_with(
         &mut self,
         change: impl FnOnce(&mut Config),
@@ -86,42 +88,45 @@ impl TestCluster {
         }
     }
 
-    /// Has all replicas and leaderships of a node moved to others, and waits until they are. The node stays a member.
+    /// Moves all replicas and leaderships off a node, and waits until that is done. The node remains a member of the
+    /// cluster.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node doesn't exist.
     pub async fn drain(&self, node: u64) -> Result<(), Failure> {
         self.drain_with(node, |_| {}).await
     }
 
-    /// The same. `tell` hears what is waited for, each time that it changes.
+    /// Moves all replicas and leaderships off a node like [`TestCluster::drain`], and calls `on_progress` with a
+    /// description of the remaining work whenever that changes.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node doesn't exist.
     pub async fn drain_with(&self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Draining, &mut on_progress).await?;
         self.until(&mut on_progress, |map| remaining_replicas(map, NodeId(node))).await;
         Ok(())
     }
 
-    /// Removes a node for good, running or not: its replicas are made anew on others first. Waits until it is no member
-    /// any more, and ends it. Its data stays where it is.
+    /// Permanently removes a node, whether or not it is running. Its replicas are first rebuilt on other nodes. The
+    /// node is then stopped, and the call returns once it is no longer a member. Its data directory is left in place.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node doesn't exist.
     pub async fn remove(&mut self, node: u64) -> Result<(), Failure> {
         self.remove_with(node, |_| {}).await
     }
 
-    /// The same. `tell` hears what is waited for, each time that it changes.
+    /// Permanently removes a node like [`TestCluster::remove`], and calls `on_progress` with a description of the
+    /// remaining work whenever that changes.
     ///
     /// # Errors
-    /// If there is no such node.
+    /// Fails if the node doesn't exist.
     pub async fn remove_with(&mut self, node: u64, mut on_progress: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Leaving, &mut on_progress).await?;
         let id = NodeId(node);
         self.until(&mut on_progress, |map| remaining_replicas(map, id)).await;
-        // It would end by itself once the others refuse it.
+        // Stop the node now. It would otherwise exit on its own once its peers reject it.
         if let Some(slot) = self.nodes.get_mut(&id) {
             slot.server = None;
         }
@@ -132,7 +137,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Changes the standing of a node, and retries while the cluster refuses for now.
+    /// Changes a node's member state, retrying as long as the cluster returns transient errors.
     async fn change_node(
         &self,
         node: u64,
@@ -145,7 +150,7 @@ impl TestCluster {
         let mut last_reported = None;
         let request = v1::ChangeNodeRequest { node, standing: standing.into(), forwarded: false };
         loop {
-            // A node that is to leave may be down, or about to go.
+            // Prefer another node, because the departing node may be down or about to stop.
             let others = self.nodes.iter().filter(|(id, _)| **id != NodeId(node));
             let mut running = others.chain(self.nodes.iter()).filter_map(|(_, slot)| slot.server.as_ref());
             let Some(server) = running.next() else {
@@ -162,7 +167,8 @@ impl TestCluster {
         }
     }
 
-    /// Waits until the newest map leaves nothing to wait for.
+    /// Polls the latest shard map until `awaited` returns `None`. Any description that `awaited` returns in the
+    /// meantime is reported to `on_progress`.
     async fn until(&self, on_progress: &mut impl FnMut(&str), awaited: impl Fn(&CheckedMap) -> Option<String>) {
         let mut last_reported = None;
         loop {
@@ -179,14 +185,15 @@ impl TestCluster {
         }
     }
 
-    /// A directory for a new node. The cluster most likely gives it the id that the name says.
+    /// Returns an unused data directory for a new node, named after the id that the node will most likely be assigned.
     fn free_directory(&self) -> std::path::PathBuf {
         let mut names = (1_u64..).map(|id| self.data.join(id.to_string()));
         names.find(|path| !path.exists()).unwrap_or_else(|| self.data.join("new"))
     }
 }
 
-/// Which replicas are still on a node or meant for it; `None` if there are none.
+/// Describes the replicas that are still on `node`, assigned to it or being deleted from it. Returns `None` if there
+/// are none.
 fn remaining_replicas(map: &CheckedMap, node: NodeId) -> Option<String> {
     let shards = map.map().shards.iter().map(|row| row.shard);
     let has_node = |shard: &ShardId| map.replicas_of(*shard).any(|place| place.node == node);
@@ -200,7 +207,7 @@ fn remaining_replicas(map: &CheckedMap, node: NodeId) -> Option<String> {
     }
 }
 
-/// Tells a reason if it is not the last one.
+/// Calls `on_progress` with `reason` if it differs from the last one reported.
 fn report_if_changed(reason: Option<String>, last_reported: &mut Option<String>, on_progress: &mut impl FnMut(&str)) {
     if reason.is_some() && reason != *last_reported {
         on_progress(reason.as_deref().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! A cluster in this process, for tests: real servers on loopback sockets and real files in a temporary directory.
+//! An in-process cluster for tests, with real servers on loopback sockets and real files in a temporary directory.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -10,10 +10,10 @@
 //! cluster.kill(2)?;
 //! assert!(client.get("hello").await?.is_some());
 //! cluster.restart(2)?;
-//! // A new node, in place of an old one.
+//! // Replace an old node with a new one.
 //! cluster.join().await?;
 //! cluster.remove(3).await?;
-//! // Or ten faults of all kinds, drawn from a seed, while the application goes on.
+//! // Inject ten random faults, generated from a seed, while the application keeps running.
 //! cluster.torment(&kv_server::testing::Nemesis::ALL, 1, 10, std::time::Duration::from_secs(2)).await?;
 //! # Ok(())
 //! # }

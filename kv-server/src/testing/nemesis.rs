@@ -1,7 +1,9 @@
-//! Injects random faults into a [`TestCluster`], for tests of applications. They need neither root nor other programs.
+//! Injects random faults into a [`TestCluster`], for testing applications. This requires neither root privileges nor
+//! external tools.
 //!
-//! A seed always draws the same faults, but not the same results, since the nodes run on real threads. *Not included*:
-//! loss of unsynced data (a killed node keeps everything that it wrote), loss of single packets, and clock faults.
+//! A given seed always generates the same faults, but the results can differ because the nodes run on real threads.
+//! Loss of unsynced data (a killed node keeps everything it wrote), loss of individual packets, and clock faults are
+//! not simulated.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -10,39 +12,39 @@ use tokio::time::sleep;
 use super::cluster::TestCluster;
 use crate::support::stop::Failure;
 
-/// Additional time for each sync of a slow disk, in milliseconds.
+/// Range of the delay added to each sync of a slow disk, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 1..200;
 
-/// A kind of fault.
+/// A kind of fault that can be injected into a test cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Nemesis {
-    /// Kills a node, and starts it again.
+    /// Kills one node and later restarts it.
     Kill,
-    /// Kills all nodes at once, and starts them again.
+    /// Kills all nodes at the same time and later restarts them.
     KillAll,
-    /// Stalls a node with its connections open.
+    /// Stalls one node while keeping its connections open.
     Pause,
-    /// Partitions the nodes into two groups.
+    /// Partitions the nodes into two groups that can't communicate.
     Partition,
-    /// Cuts either all links from a node or all links to it.
+    /// Cuts either all outgoing or all incoming links of one node.
     OneWay,
-    /// Partitions the nodes into two groups that share one node.
+    /// Partitions the nodes into two groups, except for one node that can still reach both.
     Bridge,
-    /// Cuts and restores a node's links several times a second.
+    /// Repeatedly cuts and restores one node's links, several times per second.
     Flap,
-    /// Slows down each sync of a node's log.
+    /// Delays every sync of one node's write-ahead log.
     SlowLog,
-    /// Makes the disk of a node's log stop answering.
+    /// Makes writes to one node's write-ahead log hang.
     StalledLog,
-    /// Makes a sync of a node's log fail, which ends the node, and starts it again.
+    /// Makes a sync of one node's write-ahead log fail, which stops the node, and later restarts the node.
     FailedSync,
-    /// Fills a node's disk.
+    /// Makes one node's disk appear full.
     FullDisk,
 }
 
 impl Nemesis {
-    /// All kinds.
+    /// Every kind of fault that can be injected.
     pub const ALL: [Self; 11] = [
         Self::Kill,
         Self::KillAll,
@@ -58,14 +60,15 @@ impl Nemesis {
     ];
 }
 
-/// A fault that was injected.
+/// A record of a fault that was injected into a test cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Its kind.
+    /// The kind of fault that was injected.
     pub nemesis: Nemesis,
-    /// The affected nodes. For a partition these are one of its sides, for a bridge the shared node.
+    /// The affected nodes. For a partition, these are the nodes on one side. For a bridge, this is the node that can
+    /// reach both sides.
     pub nodes: Vec<u64>,
-    /// Its duration.
+    /// How long the fault lasted.
     pub lasted: Duration,
 }
 
@@ -76,17 +79,18 @@ impl fmt::Display for Fault {
 }
 
 impl TestCluster {
-    /// Injects `faults` faults of these kinds, one after the other, and ends each of them. Afterwards the cluster is
-    /// healthy once its nodes have reconnected ([`TestCluster::ready`]). Run the application's load at the same time.
+    /// Injects `faults` random faults of the given `kinds`, one at a time, recovering from each before the next.
+    /// Returns the injected faults. Afterwards, the cluster is healthy again once its nodes have reconnected (see
+    /// [`TestCluster::ready`]). Run the application's workload concurrently with this call.
     ///
-    /// A fault lasts up to `lasts_max`, followed by a pause of up to the same length. With two seconds, some faults are
-    /// longer than an election and some are shorter.
+    /// Each fault lasts up to `lasts_max`, and is followed by a pause of up to the same length. With a value of two
+    /// seconds, some faults last longer than an election and some are shorter.
     ///
     /// # Errors
-    /// If a node can't be started again.
+    /// Fails if a node can't be restarted.
     ///
     /// # Panics
-    /// If no kind is given.
+    /// Panics if `kinds` is empty.
     pub async fn torment(
         &mut self,
         kinds: &[Nemesis],
@@ -106,7 +110,7 @@ impl TestCluster {
         Ok(made)
     }
 
-    /// Injects and ends one fault.
+    /// Injects one fault for the duration `lasts`, recovers from it, and returns the affected nodes.
     async fn inject(
         &mut self,
         nemesis: Nemesis,
@@ -162,7 +166,7 @@ impl TestCluster {
         }
 
         sleep(lasts).await;
-        // The node ends in any case, even if no sync has happened in that time.
+        // Always stop the node, even if no sync occurred during the fault.
         if nemesis == Nemesis::FailedSync {
             self.kill(one)?;
         }
@@ -170,10 +174,10 @@ impl TestCluster {
         Ok(struck)
     }
 
-    /// Ends all faults: restores links, disks and stalled nodes, and starts nodes that have ended.
+    /// Clears all faults: restores links and disks, resumes stalled nodes, and restarts stopped nodes.
     ///
     /// # Errors
-    /// If a node can't be started again.
+    /// Fails if a node can't be restarted.
     pub fn relieve(&mut self) -> Result<(), Failure> {
         self.heal();
         let nodes: BTreeSet<u64> = self.nodes().collect();
@@ -185,7 +189,7 @@ impl TestCluster {
                 faults.fill_disk(false);
                 faults.forget_failure();
             });
-            // A node may have ended by itself.
+            // The node may have stopped on its own.
             if self.server(node).is_some_and(|server| server.ending().is_some()) {
                 self.kill(node)?;
             }

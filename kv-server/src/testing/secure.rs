@@ -1,4 +1,5 @@
-//! A [`TestCluster`] with TLS and users, so that an application is tested as it will run.
+//! A [`TestCluster`] with TLS and authentication, so that an application can be tested the way it will run in
+//! production.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,27 +15,28 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// Time for a new cluster to switch authentication on.
+/// Timeout for enabling authentication on a new cluster.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TestCluster {
-    /// Starts `nodes` nodes that require TLS and have authentication on. They have an authority of their own.
-    /// [`TestCluster::client`] and [`TestCluster::url`] bring the certificate of the user `admin`, who has all rights
-    /// and adds other users. [`TestCluster::join`] brings an invitation.
+    /// Starts a cluster of `nodes` nodes that require TLS and have authentication enabled, with its own certificate
+    /// authority. [`TestCluster::client`] and [`TestCluster::url`] use the certificate of the user `admin`, who has all
+    /// permissions and can add other users. [`TestCluster::join`] invites the new node automatically.
     ///
-    /// To test another user's rights, add that user with `client.admin().add_user(..)`, and connect with the user's
+    /// To test another user's permissions, add the user with `client.admin().add_user(..)` and connect with that user's
     /// token.
     ///
     /// # Errors
-    /// If a node can't be started.
+    /// Fails if a node can't be started.
     pub async fn start_secure(nodes: u64) -> Result<Self, Failure> {
         Self::start_secure_with(nodes, None, |_| {}).await
     }
 
-    /// The same, with the arguments of [`TestCluster::start_with`].
+    /// Starts a cluster with TLS and authentication like [`TestCluster::start_secure`], taking the same arguments as
+    /// [`TestCluster::start_with`].
     ///
     /// # Errors
-    /// If a node can't be started, or ends before it is ready.
+    /// Fails if a node can't be started, or fails before it is ready.
     pub async fn start_secure_with(
         nodes: u64,
         data: Option<PathBuf>,
@@ -58,15 +60,16 @@ impl TestCluster {
         self.builder()?.deadline(ENABLE_TIMEOUT).connect_lazy()
     }
 
-    /// A builder that ignores `KV_TOKEN`, which is that of another cluster.
+    /// Returns a client builder for this cluster. It ignores `KV_TOKEN`, since that token belongs to some other
+    /// cluster.
     pub(super) fn builder(&self) -> kv_client::Result<ClientBuilder> {
         Ok(Client::builder().url(&self.url())?.token(""))
     }
 
-    /// Starts nodes that require TLS and certificates of clients, with authentication still off.
+    /// Starts a cluster whose nodes require TLS and client certificates, with authentication still disabled.
     ///
     /// # Errors
-    /// If a node can't be started, or ends before it is ready.
+    /// Fails if a node can't be started, or fails before it is ready.
     pub async fn start_encrypted_with(
         nodes: u64,
         data: Option<PathBuf>,
@@ -87,13 +90,15 @@ impl TestCluster {
         Ok(cluster)
     }
 
-    /// The directory of a secure cluster's certificates. [`Authority::open`] makes further ones there.
+    /// Returns the directory with the cluster's certificates, or `None` if it doesn't use TLS. Pass the directory to
+    /// [`Authority::open`] to issue more certificates.
     #[must_use]
     pub fn certificates(&self) -> Option<&Path> {
         self.certificates.as_ref().map(|certificates| certificates.directory.path())
     }
 
-    /// The address of the cluster for `Client::connect` and `kv --endpoints`, with certificates if it is secure.
+    /// Returns the cluster's URL for `Client::connect` and `kv --endpoints`. It includes the certificate paths if the
+    /// cluster uses TLS.
     #[must_use]
     pub fn url(&self) -> String {
         let addresses: Vec<_> = self.nodes.values().map(|slot| slot.addresses.client.to_string()).collect();

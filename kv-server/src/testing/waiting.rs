@@ -1,23 +1,24 @@
-//! Waits for a condition in a test, without assuming how fast the machine is.
+//! Waits for a condition in a test, without making assumptions about the machine's speed.
 
 use std::{fmt::Debug, panic::Location, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-/// Only a test that fails waits so long.
+/// Timeout for waiting on a test condition. It is generous enough that only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Pause between two polls.
+/// Interval between polls of a test condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The result of a poll of [`until`]: a `bool`, an `Option`, or a `Result` whose error says what is still missing.
+/// A value that a closure passed to [`until`] can return: a `bool`, an `Option`, or a `Result` whose error describes
+/// what is still missing.
 pub trait Polled {
-    /// The value that the test waits for.
+    /// The type of the value that is produced once the condition holds.
     type Found;
 
-    /// That, or a description of what was seen instead.
+    /// Returns the awaited value if the condition holds.
     ///
     /// # Errors
-    /// If the test has to go on waiting.
+    /// Returns a description of what was observed instead if the test must keep waiting.
     fn found(self) -> Result<Self::Found, String>;
 }
 
@@ -45,7 +46,7 @@ impl<T, E: Debug> Polled for Result<T, E> {
     }
 }
 
-/// Repeats `poll` until it gives `true`, `Some` or `Ok`, and returns what that holds.
+/// Calls `poll` repeatedly until it returns `true`, `Some` or `Ok`, and returns the contained value.
 ///
 /// ```no_run
 /// # async fn example(client: kv_client::Client) {
@@ -54,7 +55,7 @@ impl<T, E: Debug> Polled for Result<T, E> {
 /// ```
 ///
 /// # Panics
-/// After two minutes, with the place of the call and the result of the last poll.
+/// Panics after two minutes, reporting the caller's location and the result of the last poll.
 #[track_caller]
 pub fn until<P: Polled>(mut poll: impl AsyncFnMut() -> P) -> impl Future<Output = P::Found> {
     let place = Location::caller();

@@ -1,7 +1,7 @@
-//! Bounds the reads that are in flight from the nodes.
+//! Limits the memory used by in-flight reads from the cluster.
 //!
-//! The size of an answer is unknown until it has arrived. So a read first reserves the most that it can bring, out of a
-//! quarter of the memory budget.
+//! The size of a response is unknown until it arrives, so each read first reserves its maximum response size from a
+//! pool that is a quarter of the memory budget.
 
 use std::{pin::pin, time::Duration};
 
@@ -12,19 +12,21 @@ use tokio::{
 
 use super::Hub;
 
-/// A slower read gives its reservation up. Otherwise the reads of a dead shard would keep all others waiting.
+/// Maximum time that a read holds its memory reservation. A slower read continues without it, so that reads from an
+/// unavailable shard don't block all other reads.
 const RESERVATION_MAX: Duration = Duration::from_secs(1);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kinds of reads, each with the MiB that it reserves.
+/// The kind of a read from the cluster. The discriminant is the memory it reserves, in MiB.
 #[derive(Clone, Copy)]
 pub(crate) enum ReadKind {
     Value = 1,
-    /// A page of entries or messages, and what is fetched ahead of it.
+    /// A read of a page of entries or messages, including any prefetched data.
     Page = 4,
 }
 
-/// A permit for each MiB that reads may reserve. Even the smallest budget allows one read.
+/// Creates the semaphore for read reservations, with one permit per MiB. Even the smallest budget has enough permits
+/// for one read.
 pub(super) fn permits(memory_bytes: usize) -> Semaphore {
     Semaphore::new(((memory_bytes / 4) >> 20).max(ReadKind::Page as usize))
 }
@@ -47,7 +49,7 @@ impl Hub {
         self.read_permits.try_acquire_many(read as u32).ok().filter(|_| !self.is_memory_full()).map(Reservation)
     }
 
-    /// Waits behind the earlier reads, and while their answers fill the memory.
+    /// Reserves memory for a read. Waits in line behind earlier reads, and then until memory is no longer full.
     pub(crate) async fn reserve(&self, read: ReadKind) -> Reservation<'_> {
         let permit = self.read_permits.acquire_many(read as u32).await.expect("nothing closes the semaphore");
         while self.is_memory_full() {

@@ -1,4 +1,4 @@
-//! Admits sockets, and lets the hub close them.
+//! Admission control for sockets, and the shared state through which the hub closes them.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -16,28 +16,30 @@ use tokio_websockets::CloseCode;
 
 use super::{Hub, account::Account};
 
-/// The time for TLS, the upgrade and `hello` together.
+/// Total time allowed for the TLS handshake, the WebSocket upgrade and the `hello` call.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// No younger socket gives way. When a server dies, its clients come at once, and would otherwise push each other out.
+/// Minimum age before an unauthenticated socket can be evicted for a new one. When another server dies, its clients all
+/// reconnect at the same time and would otherwise evict each other.
 const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
 
-/// The way in which a socket ends.
+/// The reason a socket is closed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CloseReason {
-    /// The client has closed the socket or broken the rules of WebSocket, or the connection has failed.
+    /// The client closed the socket or violated the WebSocket protocol, or the connection failed.
     ByClient,
-    /// The server closes the socket with this code, and a reason of at most 123 bytes.
+    /// The server closes the socket with the given close code and a reason of at most 123 bytes.
     ByServer(CloseCode, &'static str),
 }
 
-/// The state of a socket that its session shares with the hub.
+/// The per-socket state that is shared between the socket's session and the hub.
 pub(crate) struct Socket {
     pub(super) number: u64,
     accepted: Instant,
     pub(crate) address: SocketAddr,
     pub(crate) user: OnceCell<String>,
     pub(crate) memory: Rc<Account>,
-    /// The time since which the socket has had frames that the kernel does not take.
+    /// When the socket became blocked, meaning that it has frames that the kernel won't accept. `None` if it isn't
+    /// blocked.
     pub(crate) blocked_since: Cell<Option<Instant>>,
     /// The time until which the socket's ticket is known to be valid.
     trusted_until: Cell<Instant>,
@@ -46,7 +48,7 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Tells the session to close the socket. The first reason counts.
+    /// Signals the session to close the socket. If called more than once, the first reason wins.
     pub(crate) fn close(&self, code: CloseCode, reason: &'static str) {
         self.ending.get_or_init(|| CloseReason::ByServer(code, reason));
         self.waker.wake();
@@ -57,7 +59,8 @@ impl Socket {
         self.waker.wake();
     }
 
-    /// Whether the session may read requests. While the ticket is checked again, they wait.
+    /// Returns whether the session may read requests. Reading pauses while the socket is blocked or its ticket is being
+    /// revalidated.
     pub(crate) fn is_readable(&self, now: Instant) -> bool {
         self.blocked_since.get().is_none() && now < self.trusted_until.get()
     }
@@ -72,14 +75,15 @@ impl Socket {
     }
 }
 
-/// A socket's place at the hub.
+/// A socket that is registered with the hub. Dropping it unregisters the socket.
 pub(crate) struct AdmittedSocket {
     pub(crate) hub: Rc<Hub>,
     pub(crate) socket: Rc<Socket>,
 }
 
 impl Hub {
-    /// Admits a new connection, or says why not. While it waits, further connections queue in the kernel.
+    /// Admits a new connection, or returns the reason for rejecting it. May wait if too many sockets are
+    /// unauthenticated, in which case further connections queue in the kernel's backlog.
     pub(crate) async fn admit(self: &Rc<Self>, address: SocketAddr) -> Result<AdmittedSocket, &'static str> {
         while let Some(oldest) = self.eviction_candidate() {
             if timeout_at(oldest.accepted + EVICTION_AGE_MIN, self.socket_left.notified()).await.is_err() {
@@ -124,7 +128,8 @@ impl Hub {
 }
 
 impl AdmittedSocket {
-    /// Runs a step before `hello`. Returns `None` if the time is up, or the socket must give way.
+    /// Runs `step` on behalf of a socket that has not authenticated yet. Returns `None` if the handshake times out or
+    /// the socket is evicted.
     pub(crate) async fn while_anonymous<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let mut step = pin!(timeout_at(self.socket.accepted + HANDSHAKE_TIMEOUT, step));
         poll_fn(|context| match self.socket.poll_ending(context) {
@@ -134,7 +139,7 @@ impl AdmittedSocket {
         .await
     }
 
-    /// Frees the socket's place among those without a ticket.
+    /// Removes the socket from the set of unauthenticated sockets, freeing its slot.
     pub(crate) fn leave_anonymous(&self) {
         self.hub.anonymous.borrow_mut().remove(&self.socket.number);
         self.hub.socket_left.notify_waiters();

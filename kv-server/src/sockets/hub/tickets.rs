@@ -1,10 +1,10 @@
-//! Reads tickets, and closes a socket when its ticket changes or expires.
+//! Validates tickets, and closes a socket when its ticket changes or expires.
 //!
-//! One watch follows all tickets. A socket registers before it reads its ticket, so it hears of each later change.
-//! Whenever the watch may have missed a change, all sockets read their tickets again.
+//! A single watch covers all tickets. A socket registers for notifications before it reads its ticket, so it is
+//! notified of every later change. Whenever the watch may have missed a change, all sockets reread their tickets.
 //!
-//! Invariant: expiry does not depend on the watch. When a ticket's time is up, its socket stays open only if a read
-//! shows a renewal.
+//! Invariant: expiry doesn't depend on the watch. When a ticket's TTL runs out, its socket only stays open if a read
+//! shows that the ticket was renewed.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -23,28 +23,30 @@ use super::{Hub, socket::Socket};
 use crate::sockets::protocol::failure::{Failure, Result};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after a failure of the watch, and the shortest one after a failed read.
+/// Delay before restarting a failed ticket watch, and the minimum delay before retrying a failed ticket read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// While the watch can't start, the sockets read their tickets so often. A running watch reports failures as often.
+/// Interval at which sockets reread their tickets while the ticket watch can't be started. A running watch reports its
+/// failures at the same interval.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// When all sockets must read their tickets, they do so at this distance on average.
+/// Average spacing between ticket reads when all sockets must reread their tickets.
 const READ_SPACING: Duration = Duration::from_micros(200);
-/// A socket stays open for so long while its ticket may have changed, and can't be read.
+/// How long a socket stays open while its ticket may have changed but can't be read.
 const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// A socket reads even a permanent ticket again after this time.
+/// Maximum interval between reads of a socket's ticket, even if the ticket never expires.
 const REREAD_INTERVAL_MAX: Duration = Duration::from_secs(3600);
-/// The nodes count time in ticks, so a ticket can show the same few milliseconds twice.
+/// Minimum interval between reads of a ticket that is about to expire. Nodes measure time in ticks, so two reads can
+/// return the same remaining TTL of a few milliseconds.
 const REREAD_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// The news of the watch for one socket.
+/// Notifies one socket that its ticket may have changed.
 #[derive(Default)]
 pub(super) struct ChangeSignal {
     raised: Notify,
-    /// The highest revision that the watch has shown for the ticket.
+    /// The highest revision that the watch has reported for the ticket.
     revision: Cell<u64>,
 }
 
-/// A socket's entry in the hub's table of tickets.
+/// A socket's subscription to changes of its ticket. Dropping it removes the entry from the hub's ticket table.
 struct Registration {
     hub: Rc<Hub>,
     key: Bytes,
@@ -53,7 +55,7 @@ struct Registration {
 }
 
 impl Registration {
-    /// Reads the ticket; `None` if it is absent or due.
+    /// Reads the ticket from the cluster. Returns `None` if it doesn't exist or has expired.
     async fn read(&self) -> kv_client::Result<Option<KeyEntry>> {
         let entry =
             self.hub.client.ttl(&self.key).consistency(Consistency::Linearizable).deadline(READ_TIMEOUT).await?;
@@ -67,7 +69,7 @@ impl Drop for Registration {
     }
 }
 
-/// The ticket of a socket, which was valid when it was read.
+/// A socket's access ticket, which was valid when it was last read.
 pub(crate) struct Ticket {
     registration: Registration,
     revision: Revision,
@@ -75,7 +77,8 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Reads a ticket. Only the ticket's own faults are `Denied`, because clients give up after that error.
+    /// Reads and validates the ticket `text`, and returns it with its permissions. Only problems with the ticket itself
+    /// produce a `Denied` error, because clients don't retry after that error.
     pub(crate) async fn redeem(hub: &Rc<Hub>, socket: &Socket, text: &str) -> Result<(Self, Rights)> {
         let key = Bytes::from(ticket::key_of(text).map_err(Failure::denied)?);
         let alert = Rc::new(ChangeSignal::default());
@@ -84,7 +87,7 @@ impl Ticket {
 
         let asked = Instant::now();
         let entry = registration.read().await.map_err(|error| {
-            // The error names nodes and their addresses, which a stranger must not learn.
+            // The error contains node ids and addresses, which must not be revealed to an unauthenticated client.
             hub.log_error("a ticket can't be read", &error);
             Failure::new(ErrorKind::Unavailable, "the server can't read tickets now, and its log says why; try again")
         })?;
@@ -99,12 +102,13 @@ impl Ticket {
         Ok((Self { registration, revision: entry.revision, valid_until: expiry_of(&entry, asked) }, rights))
     }
 
-    /// Whether the watch has shown a later write. It may also bring the put that issued the ticket.
+    /// Returns whether the watch reported a write to the ticket after the revision that was read. Comparing revisions
+    /// is necessary because the watch may also deliver the put that issued the ticket.
     pub(crate) fn has_changed(&self) -> bool {
         self.registration.alert.revision.get() > self.revision.0
     }
 
-    /// Closes the socket when its ticket changes, expires, or stays unreadable.
+    /// Monitors the ticket, and closes the socket when the ticket changes, expires, or remains unreadable for too long.
     pub(crate) async fn enforce(mut self, socket: &Socket, rights: &Rights) {
         let mut next_read = self.valid_until;
         loop {
@@ -119,7 +123,7 @@ impl Ticket {
                 continue;
             }
 
-            // A cluster that is restored from copies can give a revision twice, so the rights are compared too.
+            // A cluster restored from disk copies can reuse a revision, so compare the permissions too.
             let asked = Instant::now();
             match Box::pin(self.registration.read()).await {
                 Ok(Some(entry)) if entry.revision == self.revision && rights_of(&entry).as_ref() == Ok(rights) => {
@@ -127,7 +131,8 @@ impl Ticket {
                     next_read = self.valid_until;
                 }
                 Ok(_) => break,
-                // A server that has lost its own token can serve nothing, so its sockets should move at once.
+                // `Denied` is not retried: a server whose own token is no longer valid can't serve anything, so its
+                // clients should move immediately.
                 Err(error) if error.kind() != ErrorKind::Denied && Instant::now() < self.valid_until => {
                     self.valid_until = self.valid_until.min(asked + REVALIDATION_TIMEOUT);
                     next_read = self.valid_until.min(Instant::now() + RETRY_DELAY * fastrand::u32(1..=10));
@@ -143,7 +148,7 @@ impl Ticket {
     }
 }
 
-/// The reason for closing a socket whose ticket has ended.
+/// The close reason for a socket whose ticket expired, changed or was revoked.
 pub(crate) const TICKET_ENDED: &str = "the ticket has expired, or was changed or revoked; get a new one";
 
 fn expiry_of(entry: &KeyEntry, asked: Instant) -> Instant {
@@ -151,7 +156,7 @@ fn expiry_of(entry: &KeyEntry, asked: Instant) -> Instant {
 }
 
 fn rights_of(entry: &KeyEntry) -> std::result::Result<Rights, String> {
-    // serde would also take the fields from an array.
+    // Require an object explicitly, because serde would also deserialize the fields from an array.
     if entry.value.len() > RIGHTS_BYTES_MAX || !entry.value.trim_ascii_start().starts_with(b"{") {
         return Err(format!("its rights must be a JSON object of at most {RIGHTS_BYTES_MAX} bytes"));
     }
@@ -165,7 +170,7 @@ fn rights_of(entry: &KeyEntry) -> std::result::Result<Rights, String> {
 }
 
 impl Hub {
-    /// Follows all tickets, for as long as the server runs.
+    /// Watches all tickets and notifies the affected sockets of changes. Runs for the lifetime of the server.
     pub(super) async fn watch_tickets(self: Rc<Self>) {
         let mut alerted = Instant::now();
         loop {
@@ -193,7 +198,9 @@ impl Hub {
         }
     }
 
-    /// The watch needs every shard. One dead shard must not take all servers out of their load balancer.
+    /// Returns whether at least one of a few sample ticket keys can be read. This is the readiness check when the watch
+    /// fails: the watch needs every shard, and one unavailable shard must not remove all servers from their load
+    /// balancer.
     async fn can_read_any_ticket(&self) -> bool {
         let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
         self.client.get_many(keys).deadline(READ_TIMEOUT).await.iter().any(|read| read.is_ok())
@@ -211,7 +218,7 @@ impl Hub {
                     alert.raised.notify_one();
                 }
             }
-            // The listing between these two events omits a ticket that is deleted meanwhile.
+            // The relisting between these two events doesn't report tickets that were deleted in the meantime.
             Ok(Event::HistoryLost | Event::Synced) => self.notify_all(),
             Ok(_) => {}
             Err(error) => {

@@ -1,4 +1,4 @@
-//! The limits that all sockets of one user share at this server.
+//! Per-user limits, shared by all of a user's sockets on this server.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -10,14 +10,16 @@ use super::{
 };
 use crate::sockets::protocol::failure::{Failure, Result};
 
-/// A rate allows the work of so long a time at once.
+/// The burst allowance of a rate limiter: this much time's worth of its rate can be used in one go.
 const BURST: Duration = Duration::from_secs(2);
-/// A user may read so many times the bytes that it may send. The messages of a feed don't count.
+/// Ratio of a user's read byte rate limit to the send byte rate limit. Messages from a shared room feed don't count as
+/// reads.
 const READ_FACTOR: usize = 16;
-/// Without this limit, two users could take all unshared streams of a server.
+/// Maximum number of unshared streams (watches and multi-partition subscriptions) per user. Without it, two users could
+/// take all of a server's unshared streams.
 const UNSHARED_STREAMS_MAX: usize = 128;
 
-/// A leaky bucket.
+/// A leaky bucket rate limiter.
 pub(crate) struct RateLimiter {
     per_sec: usize,
     empty_at: Cell<Instant>,
@@ -33,7 +35,7 @@ impl RateLimiter {
         self.empty_at.set(self.empty_at.get().max(Instant::now()) + time);
     }
 
-    /// The time until the rate allows more; `None` if it does now.
+    /// Returns how long to wait until the rate limit allows more work, or `None` if it does now.
     pub(crate) fn delay(&self) -> Option<Duration> {
         self.backlog().checked_sub(BURST).map(|excess| excess + Duration::from_millis(1))
     }
@@ -43,7 +45,7 @@ impl RateLimiter {
     }
 }
 
-/// The usage of one user. Tickets with `all` have none.
+/// The rate limiters and resource usage of one user. Tickets with the `all` permission are exempt and have no `User`.
 pub(crate) struct User {
     pub(crate) calls: RateLimiter,
     sent_bytes: RateLimiter,
@@ -53,7 +55,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Counts a call, or refuses it.
+    /// Charges a call of `bytes` bytes to the user's rate limits, or rejects it as overloaded if any limit is exceeded.
     pub(crate) fn admit_call(&self, bytes: usize) -> Result<()> {
         for (rate, unit) in self.rates() {
             if let Some(pause) = rate.delay() {
@@ -66,12 +68,14 @@ impl User {
         Ok(())
     }
 
-    /// Whether a stream may read more. Streams leave half of the burst to the user's calls.
+    /// Returns whether the user's streams may read more data. Streams leave half of the burst allowance for the user's
+    /// calls.
     pub(crate) fn may_stream(&self) -> bool {
         self.read_bytes.backlog() <= BURST / 2
     }
 
-    /// Whether the server can forget the user. A new connection must not reset the rates.
+    /// Returns whether the user's state can be evicted: the user has no sockets and all rate limiters have drained.
+    /// Evicting earlier would let a reconnect reset the rate limits.
     pub(super) fn is_idle(&self) -> bool {
         self.sockets.used() == 0 && self.rates().iter().all(|(rate, _)| rate.backlog().is_zero())
     }
@@ -82,7 +86,7 @@ impl User {
 }
 
 impl Hub {
-    /// Counts a socket for its user, or refuses it.
+    /// Counts a new socket against the limits of user `name`, or rejects it if the user is at a limit.
     pub(crate) fn admit_user(&self, name: &str) -> Result<(Rc<User>, Charge)> {
         let limits = &self.limits;
         let mut users = self.users.borrow_mut();
@@ -103,7 +107,8 @@ impl Hub {
         Ok((user.clone(), user.sockets.charge(1)))
     }
 
-    /// Counts a watch, or a subscription to several partitions, or refuses it.
+    /// Counts a watch or a multi-partition subscription against the server's and the user's limits, or rejects it if
+    /// either is reached.
     pub(crate) fn admit_unshared_stream(&self, user: Option<&User>) -> Result<Charge> {
         let refusal = |holder: &str, limit: usize| {
             Failure::overloaded(format!(

@@ -1,4 +1,4 @@
-//! Writes the events of streams, and packs them into notifications.
+//! Encodes stream events as JSON and packs them into notifications.
 
 use kv_client::{
     Event, WatchToken,
@@ -8,14 +8,15 @@ use serde_json::Value;
 
 use super::{Id, failure::Failure, object::Object};
 
-/// A notification has up to so many bytes of events, or one longer event.
+/// Maximum total size of the events in one notification, in bytes. A single larger event gets a notification of its
+/// own.
 pub(crate) const NOTIFICATION_BYTES: usize = 16 * 1024;
 
 const HEAD: &str = r#"{"jsonrpc":"2.0","method":"events","params":{"stream":"#;
 const MIDDLE: &str = r#","events":["#;
 const TAIL: &str = "]}}";
 
-/// Packs the first events into a notification, and returns it with their number.
+/// Packs as many leading events as fit into one notification. Returns the notification and the number of events in it.
 pub(crate) fn pack<'a>(stream: &Id, events: impl Iterator<Item = &'a str> + Clone) -> (String, usize) {
     let mut count = 0;
     let mut bytes = 0;
@@ -39,7 +40,7 @@ pub(crate) fn pack<'a>(stream: &Id, events: impl Iterator<Item = &'a str> + Clon
     (text, count)
 }
 
-/// An event of a topic, with the position behind it.
+/// Encodes a topic event as JSON, including the position that follows it.
 pub(crate) fn of_topic(received: &Received, position: &Position) -> Box<str> {
     let (name, fields) = match received {
         Received::Message(message) => ("message", Object::of_message(message)),
@@ -50,7 +51,7 @@ pub(crate) fn of_topic(received: &Received, position: &Position) -> Box<str> {
     text(name, fields.with("position", position.to_string()))
 }
 
-/// An event of a watch, with the token behind it.
+/// Encodes a watch event as JSON, including the token from which to resume after it.
 pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Box<str> {
     let gone = |key: &[u8], revision| Object::default().bytes("key", Some(key)).decimal("revision", revision);
     let (name, fields) = match event {
@@ -65,12 +66,12 @@ pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Bo
     text(name, fields.with("token", token.to_string()))
 }
 
-/// Reports an error after which the stream goes on.
+/// Encodes the event for a transient error, after which the stream continues.
 pub(crate) fn transient_error(failure: &Failure) -> Box<str> {
     text("trouble", Object::default().with("error", failure.json()))
 }
 
-/// Reports the error that has ended the stream.
+/// Encodes the event for an error that terminated the stream.
 pub(crate) fn failed(failure: &Failure) -> Box<str> {
     text("failed", Object::default().with("error", failure.json()))
 }

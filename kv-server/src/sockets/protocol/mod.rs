@@ -1,4 +1,5 @@
-//! The messages of the subprotocol `kv.v1`: JSON-RPC 2.0 without batches. This folder only reads and writes text.
+//! The messages of the `kv.v1` WebSocket subprotocol, which is JSON-RPC 2.0 without batches. This module only parses
+//! and formats text.
 
 pub(super) mod events;
 
@@ -10,23 +11,25 @@ use self::{
 };
 pub(super) use crate::api::json::{failure, object, params};
 
-/// Tells a page that its socket is alive. Pages can't see pings.
+/// A heartbeat notification that shows a web page that its socket is alive. Browsers don't expose WebSocket pings to
+/// pages.
 pub(super) const BEAT: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{}}"#;
-/// Says that the next message is long, so that a client on a slow link does not take the wait for silence.
+/// A heartbeat that announces a large message, so that a client on a slow link doesn't mistake the wait for a dead
+/// connection.
 pub(super) const BEAT_BEFORE_LONG: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"long"}}"#;
-/// Says that the socket closes, and that no unanswered call has had an effect.
+/// A heartbeat that announces that the socket is closing, and guarantees that no unanswered call took effect.
 pub(super) const BEAT_BEFORE_CLOSE: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"close"}}"#;
-/// Asks a client to move to another server.
+/// A notification that asks the client to reconnect to another server.
 pub(super) const LEAVE: &str = r#"{"jsonrpc":"2.0","method":"leave","params":{}}"#;
 
 const ID_BYTES_MAX: usize = 64;
 
-/// The id of a call, as JSON. It also names the stream that the call opens.
+/// The JSON-RPC id of a call, stored as JSON text. It also identifies any stream that the call opens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Id(String);
 
 impl Id {
-    /// Reads the parameter with this name.
+    /// Parses the parameter `name` as a call id.
     pub(super) fn read(params: &mut Params, name: &str) -> Result<Self> {
         let value = params.required(name)?;
         Self::of(&value).ok_or_else(|| must_be(name, "a whole number, or a string of at most 64 bytes"))
@@ -37,7 +40,7 @@ impl Id {
         (is_short_text || value.is_i64() || value.is_u64()).then(|| Self(value.to_string()))
     }
 
-    /// The answer to this call.
+    /// Formats the JSON-RPC response to the call with this id.
     pub(super) fn answer(&self, result: &Result<Value>) -> String {
         let id = &self.0;
         match result {
@@ -47,13 +50,13 @@ impl Id {
     }
 }
 
-/// A call, without its id.
+/// A parsed JSON-RPC request, without its id.
 pub(super) struct Request {
     pub(super) method: String,
     pub(super) params: Params,
 }
 
-/// Reads a message. Its id is `null` if it has no valid one.
+/// Parses a JSON-RPC request. The returned id is `null` if the message has no valid id.
 pub(super) fn read(text: &[u8]) -> (Id, Result<Request>) {
     let unreadable = |code, message: String| (Id("null".to_owned()), Err(Failure::invalid(message).with_code(code)));
     let mut fields = match serde_json::from_slice(text) {

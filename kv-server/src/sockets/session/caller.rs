@@ -1,7 +1,7 @@
-//! A socket that has shown a ticket, as its calls see it.
+//! An authenticated socket, as seen by the calls that run on it.
 //!
-//! Invariant: a call gets its keys and topics only from the methods here, which check the ticket's rights, or it calls
-//! [`Caller::require_all`].
+//! Invariant: a call either obtains its keys and topics through the methods in this module, which check the ticket's
+//! permissions, or calls [`Caller::require_all`].
 
 use std::{
     cell::{Cell, RefCell},
@@ -41,14 +41,14 @@ use crate::sockets::{
 
 const BACKEND_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 
-/// The limits of one socket.
+/// The per-socket limits, which are higher for tickets with the `all` permission.
 pub(super) struct SocketLimits {
     pub(super) request_bytes: usize,
     pub(super) open_calls: usize,
     pub(super) streams: usize,
-    /// The messages of one `publish_batch`.
+    /// Maximum number of messages in one `publish_batch` call.
     pub(super) batch_messages: usize,
-    /// The large batches that the socket may read and hold for itself.
+    /// Maximum number of large event batches that the socket may read from the cluster and hold at the same time.
     pub(super) batches: usize,
 }
 
@@ -56,28 +56,29 @@ pub(super) struct Caller {
     pub(super) hub: Rc<Hub>,
     pub(super) socket: Rc<Socket>,
     pub(super) rights: Rights,
-    /// The user's limits, and this socket's place among the user's. A ticket with `all` has neither.
+    /// The user's shared limits, and the charge that counts this socket against them. `None` for a ticket with the
+    /// `all` permission.
     user: Option<(Rc<User>, Charge)>,
     pub(super) limits: SocketLimits,
     pub(super) outbox: Outbox,
 
-    /// The open calls, and the streams that are still opening.
+    /// Counts the requests that await a response: open calls, and streams that are still opening.
     pub(super) unanswered: Rc<Account>,
     pub(super) open_calls: Rc<Account>,
-    /// Each stream, with the signal that cancels it.
+    /// The socket's open streams by id, each with the signal that cancels it.
     pub(super) streams: RefCell<HashMap<Id, Rc<Notify>>>,
     pub(super) publishes: Queues,
     pub(super) last_write: LastWrite,
     pub(super) catch_up_turns: Semaphore,
-    /// One read of the socket at a time waits for memory, so that the sockets take turns.
+    /// Lets only one of the socket's reads wait for memory at a time, so that sockets are served fairly.
     read_turn: Semaphore,
     pub(super) batch_memory: Rc<Account>,
-    /// Whether a drain has stopped taking the socket's calls.
+    /// Whether the socket rejects new calls because the server is draining.
     pub(super) is_drained: Cell<bool>,
 }
 
 impl Caller {
-    /// Fails if the ticket's user is at a limit.
+    /// Creates the state of an authenticated socket. Fails if the ticket's user is at a limit.
     pub(super) fn new(AdmittedSocket { hub, socket }: &AdmittedSocket, rights: Rights) -> Result<Self> {
         let user = if rights.all { None } else { Some(hub.admit_user(&rights.user)?) };
         let limits = if rights.all {
@@ -141,7 +142,8 @@ impl Caller {
         self.outbox.push(Message::text(text));
     }
 
-    /// The cluster's errors name nodes, addresses and the server's own user. Only backends and the log get their text.
+    /// Replaces the message of a cluster error that could reveal nodes, addresses or the server's own user. The
+    /// original text only goes to the log and to backends (tickets with the `all` permission).
     pub(super) fn redact(&self, mut failure: Failure) -> Failure {
         if self.rights.all || !failure.is_from_cluster {
             return failure;
@@ -154,7 +156,7 @@ impl Caller {
             | ErrorKind::HistoryLost => {
                 return failure;
             }
-            // The ticket is not at fault, and a page's loops must outlast the operator's repair.
+            // The ticket is not at fault, and a page must keep retrying until the operator fixes the problem.
             ErrorKind::Denied => {
                 failure.kind = ErrorKind::Unavailable;
                 "the socket server's own user is not allowed to do this; check that user's rights and token"
@@ -180,7 +182,7 @@ impl Caller {
         if self.rights.may_read(&range) { Ok(key) } else { Err(permission_denied("read", &key)) }
     }
 
-    /// Reads `prefix`, `from` and `to`.
+    /// Builds a key range from the `prefix`, `from` and `to` parameters, and checks that the ticket may read it.
     pub(super) fn readable_range(&self, params: &mut Params) -> Result<Keys> {
         let prefix = params.bytes("prefix")?.unwrap_or_default();
         let bounds = KeyRange { from: params.bytes("from")?.unwrap_or_default(), to: params.bytes("to")? };

@@ -1,7 +1,7 @@
-//! Admits a call, and hands it to its method.
+//! Admits a call and dispatches it to its method.
 //!
-//! Invariant: a method only reads its parameters, checks rights and returns a future. So a call that is refused here,
-//! even for its last parameter, has had no effect.
+//! Invariant: a method only parses its parameters, checks permissions and returns a future. A call that is rejected
+//! here therefore has no effect, even if only its last parameter was invalid.
 
 use std::{rc::Rc, time::Duration};
 
@@ -21,27 +21,29 @@ use crate::sockets::{
 };
 
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The memory of an open call, beside that of its request.
+/// Bytes of memory charged for each open call, in addition to the size of its request.
 const CALL_BYTES: usize = 4 * 1024;
 
-/// A call that has not begun.
+/// A future that executes a JSON-RPC call. It does nothing until it is polled.
 pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
 
-/// Reads the parameters of a call that has this timeout.
+/// A method handler, which parses a call's parameters and returns the future that executes the call with the given
+/// timeout.
 pub(super) type Method = fn(&Rc<Caller>, &mut Params, Duration) -> Result<Call>;
 
-/// The job that answers a request.
+/// A future that handles an admitted request, which is either a single call or a stream.
 pub(super) enum StartedJob {
     Call(Job),
     Stream(Job),
 }
 
-/// Answers a request at once, or returns the job that will.
+/// Parses and dispatches a request. Returns the job that will respond to it, or `None` if the response was queued
+/// immediately.
 pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<StartedJob> {
     caller.hub.calls.update(|count| count + 1);
     let (id, request) = protocol::read(text);
     let result = match request {
-        // A cancel frees resources, so no limit refuses it.
+        // Cancelling frees resources, so it is exempt from all limits.
         Ok(request) if request.method == "cancel" => streams::cancel(caller, request.params),
         Ok(request) => match prepare(caller, &id, request, text.len()) {
             Ok(job) => return Some(job),
@@ -54,7 +56,7 @@ pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<StartedJob> {
 }
 
 fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<StartedJob> {
-    // This comes first, so that the rest of a refused chain does not use up the user's rate.
+    // Check this first, so that the remaining writes of a rejected chain don't use up the user's rate limit.
     let may_chain = chains::METHODS.contains(&method.as_str());
     let predecessor = if may_chain { chains::predecessor(caller, &mut params)? } else { None };
 
@@ -122,12 +124,12 @@ fn admit(caller: &Caller, bytes: usize) -> Result<()> {
     caller.user().map_or(Ok(()), |user| user.admit_call(bytes))
 }
 
-/// Lets a read wait until there is memory for its answer.
+/// Wraps a read so that it first waits until memory can be reserved for its response.
 fn within_budget(caller: &Rc<Caller>, read: ReadKind, timeout: Duration, call: Call) -> Call {
     let caller = caller.clone();
     let deadline = Instant::now() + timeout;
     Box::pin(async move {
-        // Without a wait, the call's own deadline ends it, with a more exact error.
+        // If there is no wait, rely on the call's own deadline, which produces a more specific error.
         if let Some(reservation) = caller.hub.try_reserve(read) {
             return reservation.hold_during(call).await;
         }
@@ -138,7 +140,7 @@ fn within_budget(caller: &Rc<Caller>, read: ReadKind, timeout: Duration, call: C
     })
 }
 
-/// Limits the time of a call of several steps. `outcome` is that of a call that is cut off.
+/// Applies an overall timeout to a multi-step call. `outcome` is what the error reports if the call times out.
 pub(super) fn with_timeout(timeout: Duration, outcome: Outcome, call: Call) -> Call {
     Box::pin(async move {
         tokio::time::timeout(timeout, call).await.unwrap_or_else(|_| Err(Failure::timeout().with_outcome(outcome)))

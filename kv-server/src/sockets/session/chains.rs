@@ -1,8 +1,8 @@
-//! Runs a socket's writes in order, without a round trip for each. A write with the parameter `follows` names the
-//! socket's previous write, and waits for it. Such writes form a *chain*.
+//! Runs a socket's writes in order without a round trip for each one. A write can name the socket's previous write in
+//! its `follows` parameter, and then waits for that write. Writes linked in this way form a *chain*.
 //!
-//! Invariant: a write begins only once the write that it follows is *settled*, which means that it has succeeded or
-//! has failed for good. So no write overtakes one that is still under way in the cluster, or that the client repeats.
+//! Invariant: a write only starts once its predecessor is *settled*, meaning that it succeeded or failed permanently.
+//! So a write never overtakes one that is still in flight in the cluster or that the client will retry.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -25,10 +25,12 @@ use crate::sockets::protocol::{
 
 pub(super) const METHODS: [&str; 5] = ["put", "delete", "increment", "renew", "transact"];
 
-/// The socket's latest write, if it was admitted, and the signal that it is settled.
+/// The id of the socket's latest write, if it was admitted, and a receiver that fires when the write has succeeded or
+/// failed permanently.
 pub(super) type LastWrite = Cell<Option<(Id, Receiver<()>)>>;
 
-/// Reads `follows`, and returns the signal that the write must wait for.
+/// Parses the `follows` parameter, and returns the signal that the write must wait for, if any. Fails if `follows`
+/// doesn't name the socket's latest admitted write.
 pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option<Receiver<()>>> {
     let last = caller.last_write.take();
     if !params.has("follows") {
@@ -42,7 +44,8 @@ pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option
     }
 }
 
-/// Lets a write wait for its predecessor. The method reads the parameters anew, to get the time that is left by then.
+/// Returns a call that runs a write after its predecessor has settled. `method` parses the parameters again at that
+/// point, so that the write gets the remaining time as its timeout.
 pub(super) fn run_after(
     predecessor: Receiver<()>,
     caller: Rc<Caller>,
@@ -51,7 +54,7 @@ pub(super) fn run_after(
     timeout: Duration,
 ) -> Call {
     let deadline = Instant::now() + timeout;
-    // A write that begins at the last moment would turn a clean failure into an unknown outcome.
+    // Starting a write just before its deadline would turn a clean failure into an unknown outcome.
     let latest_start = deadline - timeout / 10;
 
     Box::pin(async move {
@@ -60,7 +63,8 @@ pub(super) fn run_after(
             .map_err(|_| Failure::timeout())?
             .map_err(|_| not_attempted_error())?;
 
-        // The calls of an ended ticket have little time to finish, which a long chain would exceed.
+        // Once a ticket is no longer valid, open calls only have a short time to finish, which a long chain would
+        // exceed.
         if caller.socket.ending().is_some() {
             return Err(Failure::new(ErrorKind::Unavailable, "the socket is closing; send the write on a new one"));
         }
@@ -70,7 +74,8 @@ pub(super) fn run_after(
     })
 }
 
-/// Makes an admitted write the one that the next may follow.
+/// Records an admitted write as the socket's latest, so that the next write can follow it. Returns the write, wrapped
+/// to signal when it has settled.
 pub(super) fn append(caller: &Caller, id: &Id, write: Call) -> Call {
     let (settle, settled) = oneshot::channel();
     caller.last_write.set(Some((id.clone(), settled)));
@@ -89,7 +94,7 @@ fn is_settled(result: &Result<Value>, is_backend: bool) -> bool {
     let Err(failure) = result else { return true };
     let is_final = match failure.kind {
         ErrorKind::Overloaded | ErrorKind::Timeout | ErrorKind::Unavailable => false,
-        // A page is told `Unavailable` instead.
+        // Web pages get `Unavailable` instead of `Denied`, and so will retry.
         ErrorKind::Denied => is_backend,
         _ => true,
     };

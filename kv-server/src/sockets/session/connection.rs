@@ -1,6 +1,7 @@
-//! The frames of one WebSocket. The library answers pings and closes, and this module bounds what it buffers.
+//! Sends and receives the frames of one WebSocket. The WebSocket library responds to pings and close frames, and this
+//! module bounds how much it buffers.
 //!
-//! The library queues a pong for each ping that it reads. So a caller must flush before it reads on.
+//! The library queues a pong for every ping it reads, so callers must flush before they read more.
 
 use std::{
     future::poll_fn,
@@ -19,22 +20,24 @@ use tokio_websockets::{CloseCode, Error, Message, ServerBuilder, WebSocketStream
 
 use crate::sockets::hub::socket::CloseReason;
 
-/// The size of the library's read buffer until a long message enlarges it.
+/// Initial size of the WebSocket library's read buffer. Large messages make it grow.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// The header of a client's control frame.
+/// Size of the header of a control frame from a client, in bytes.
 const CONTROL_HEADER_BYTES: usize = 6;
-/// A message in fragments of one byte takes seven times its size. Only empty fragments make it take more.
+/// Maximum ratio of a message's size on the wire to the message size limit. A message in one-byte fragments takes seven
+/// times its size, so only empty fragments can exceed this.
 const FRAGMENTED_FACTOR: usize = 8;
-/// A closing socket waits so long for its client, and discards up to so many bytes.
+/// How long a closing socket waits for the client to close its side. Up to `LINGER_BYTES` of input are discarded in
+/// that time.
 const LINGER: Duration = Duration::from_secs(2);
 const LINGER_BYTES: u64 = 8 * 1024 * 1024;
 
-/// A connection after its upgrade, with or without TLS.
+/// A bidirectional byte stream to a client, with or without TLS.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
-/// A WebSocket.
+/// A server-side WebSocket connection with a limit on the size of incoming messages.
 pub(crate) struct Connection(WebSocketStream<MeteredIo>);
 
 impl Connection {
@@ -50,7 +53,7 @@ impl Connection {
         self.0.get_mut().partial_bytes_max = bytes_max.saturating_mul(FRAGMENTED_FACTOR);
     }
 
-    /// The next text, binary message, ping or pong.
+    /// Polls for the next text, binary, ping or pong message.
     pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<Message, CloseReason>> {
         let message = match ready!(self.0.poll_next_unpin(context)) {
             Some(Ok(message)) if !message.is_close() => message,
@@ -60,7 +63,7 @@ impl Connection {
             _ => return Poll::Ready(Err(CloseReason::ByClient)),
         };
 
-        // Pings and pongs may come between the fragments of a message.
+        // Pings and pongs can arrive between the fragments of a message.
         let meter = self.0.get_mut();
         meter.partial_bytes = if message.is_ping() || message.is_pong() {
             meter.partial_bytes.saturating_sub(CONTROL_HEADER_BYTES + message.as_payload().len())
@@ -70,7 +73,7 @@ impl Connection {
         Poll::Ready(Ok(message))
     }
 
-    /// Flushes, and then waits for the next text, binary message, ping or pong.
+    /// Flushes queued messages, and then waits for the next text, binary, ping or pong message.
     pub(crate) async fn receive(&mut self) -> Result<Message, CloseReason> {
         poll_fn(|context| {
             ready!(self.poll_flush(context))?;
@@ -79,7 +82,7 @@ impl Connection {
         .await
     }
 
-    /// Queues a message, unless the socket is closing.
+    /// Queues a message for sending. The message is dropped if the socket is closing.
     pub(crate) fn send(&mut self, message: Message) {
         _ = self.0.start_send_unpin(message);
     }
@@ -88,17 +91,17 @@ impl Connection {
         self.0.poll_flush_unpin(context).map_err(|_| CloseReason::ByClient)
     }
 
-    /// The bytes that have arrived since the last call.
+    /// Returns the number of bytes received since the previous call.
     pub(super) fn take_read_bytes(&mut self) -> usize {
         std::mem::take(&mut self.0.get_mut().read_bytes)
     }
 
-    /// The bytes by which long messages have enlarged the read buffer, which never shrinks.
+    /// Returns the number of bytes by which large messages have grown the read buffer, which never shrinks.
     pub(super) fn grown_bytes(&self) -> usize {
         self.0.get_ref().partial_bytes_peak.saturating_sub(READ_BUFFER_BYTES)
     }
 
-    /// Sends the queued messages, and closes the socket.
+    /// Flushes the queued messages and closes the socket gracefully.
     pub(crate) async fn close(mut self, ending: CloseReason) {
         if let CloseReason::ByServer(code, reason) = ending {
             self.send(Message::close(Some(code), reason));
@@ -108,18 +111,19 @@ impl Connection {
             self.0.flush().await.ok()?;
             let mut io = self.0.into_inner().io;
             io.shutdown().await.ok()?;
-            // Unread bytes would make the kernel reset the connection, and the client could miss the last frames.
+            // Unread input would make the kernel reset the connection, and the client could miss the last frames.
             tokio::io::copy(&mut io.take(LINGER_BYTES), &mut tokio::io::sink()).await.ok()
         };
         _ = timeout(LINGER, closing).await;
     }
 }
 
-/// Counts the bytes that the library reads. The library says nothing about a message before it is whole.
+/// An IO wrapper that counts the bytes the WebSocket library reads, since the library reports nothing about a message
+/// until it is complete.
 struct MeteredIo {
     io: Box<dyn Io>,
     read_bytes: usize,
-    /// The bytes since the last whole message.
+    /// Number of bytes read since the last complete message.
     partial_bytes: usize,
     partial_bytes_peak: usize,
     partial_bytes_max: usize,

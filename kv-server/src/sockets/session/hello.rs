@@ -1,4 +1,4 @@
-//! The first call of a socket, which shows its ticket.
+//! Handles `hello`, the first call on a socket, which authenticates it with a ticket.
 
 use std::rc::Rc;
 
@@ -19,13 +19,14 @@ use crate::sockets::{
     },
 };
 
-/// The longest message before a ticket is accepted.
+/// Maximum size of a message in bytes before the socket has authenticated.
 pub(super) const BYTES_MAX: usize = 4 * 1024;
-/// So many pings and pongs may come before `hello`.
+/// Maximum number of pings and pongs allowed before `hello`.
 const CONTROL_FRAMES_MAX: usize = 8;
 const MISSING: CloseReason = CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "send hello first, within 5 seconds");
 
-/// Waits for `hello`, and answers it. Later messages stay unread meanwhile.
+/// Waits for the `hello` call, authenticates its ticket, and responds. Later messages are not read until this
+/// completes.
 pub(super) async fn handshake(
     admitted: &AdmittedSocket,
     connection: &mut Connection,

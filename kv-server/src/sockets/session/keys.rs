@@ -1,4 +1,4 @@
-//! The methods on keys.
+//! The socket server's key-value methods.
 
 use std::{rc::Rc, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::api::json::{
 
 const PAGE_ENTRIES_DEFAULT: u32 = 100;
 const PAGE_ENTRIES_MAX: u32 = 1_000;
-/// A page ends with the entry that reaches so many bytes.
+/// Size limit of a scan page in bytes. The page ends with the entry that reaches the limit.
 const PAGE_BYTES: usize = 1024 * 1024;
 
 pub(super) fn get(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -137,8 +137,9 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
     }))
 }
 
-/// A node counts each arc of a token against its limit for all watches, and anybody can write a token with thousands.
-/// The margin allows for splits that this server's map lacks.
+/// Rejects a watch token that covers implausibly many hash ranges (arcs). A node counts each arc against its overall
+/// watch limit, and anyone can forge a token with thousands. The margin allows for splits that are not in this server's
+/// shard map yet.
 async fn check_arcs(client: &Client, token: &WatchToken) -> Result<()> {
     let places = watch::WatchToken::decode(&token.as_bytes().to_vec().into()).map_err(kv_client::Error::from)?;
     let shards = client.partitions(..).await?.len();

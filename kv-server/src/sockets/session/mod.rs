@@ -1,6 +1,6 @@
-//! Serves one socket. One task reads its requests, runs its calls and streams, and writes their frames.
+//! Serves one socket. A single task reads its requests, runs its calls and streams, and writes their frames.
 //!
-//! Invariant: a blocked socket is not read. So its calls, answers and pongs can't pile up.
+//! Invariant: a socket is not read while its writes are blocked, so its calls, responses and pongs can't pile up.
 
 mod caller;
 mod calls;
@@ -38,26 +38,28 @@ use super::{
 };
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
-/// A socket is closed if the server has read no message from it for so long.
+/// A socket is closed if the server reads no message from it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The server takes a socket's calls for so long after `leave`.
+/// How long the server keeps accepting a socket's calls after sending it the `leave` notification.
 const LEAVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A blocked socket then has so long to take its last answers.
+/// How long a draining server waits for a blocked socket to accept its final responses.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// When a ticket ends, the calls that it has admitted have so long to finish.
+/// How long already admitted calls have to finish after the socket's ticket becomes invalid.
 const FINAL_CALLS_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Other sockets get their turn after so many messages of one.
+/// Maximum number of messages read from one socket before yielding to other sockets.
 const READS_PER_POLL_MAX: usize = 16;
-/// Refusals and pongs cost time too. So the server reads at most so many times a user's rates from a socket.
+/// The server reads from a socket at no more than this multiple of the user's rate limits. This bounds the work spent
+/// on rejections and pongs.
 const INTAKE_FACTOR: usize = 10;
 
 const ONLY_TEXT: CloseReason = CloseReason::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
 
-/// A call, a stream or a timer of a socket.
+/// A future that runs within a socket's task: a call, a stream or a timer.
 type Job = LocalBoxFuture<'static, ()>;
 
-/// Serves a socket from its upgrade to its end. The first and last steps are boxed, so that an idle socket stays small.
+/// Serves a socket from the WebSocket upgrade until it closes. The handshake and closing steps are boxed to keep the
+/// future of an idle socket small.
 pub(super) async fn run(admitted: AdmittedSocket, io: Box<dyn Io>, has_origin: bool) {
     let mut connection = Connection::new(io, hello::BYTES_MAX);
     let handshake_result = Box::pin(hello::handshake(&admitted, &mut connection, has_origin)).await;
@@ -75,7 +77,8 @@ pub(super) async fn run(admitted: AdmittedSocket, io: Box<dyn Io>, has_origin: b
         Err(ending) => ending,
     };
 
-    // A stuck client would not read the closing frame, and the frames before it must free their memory now.
+    // Skip the graceful close for a stuck client: it wouldn't read the close frame, and the queued frames must free
+    // their memory now.
     if admitted.socket.blocked_since.get().is_none_or(|since| since.elapsed() < Duration::from_secs(1)) {
         Box::pin(connection.close(ending)).await;
     }
@@ -95,14 +98,14 @@ fn log_refusal(AdmittedSocket { hub, socket }: &AdmittedSocket, reason: &str) {
 
 struct Session {
     caller: Rc<Caller>,
-    /// Streams and timers.
+    /// The socket's running streams and timers.
     jobs: FuturesUnordered<Job>,
     calls: FuturesUnordered<Job>,
     last_received: Instant,
     read_buffer: Charge,
     message_intake: RateLimiter,
     byte_intake: RateLimiter,
-    /// Holds reading back while the socket is beyond these two rates.
+    /// A timer that pauses reading while the socket exceeds `message_intake` or `byte_intake`.
     intake_throttle: Option<Pin<Box<Sleep>>>,
 }
 
@@ -131,8 +134,8 @@ impl Session {
         if let Poll::Ready(ending) = self.caller.socket.poll_ending(context) {
             return Poll::Ready(ending);
         }
-        // This check comes before reading. A server that was frozen must not run a publish that its client has resent
-        // elsewhere so long ago that the topic has forgotten the id.
+        // This check must come before reading. A server that was frozen must not run a publish that its client resent
+        // elsewhere so long ago that the id has left the topic's deduplication window.
         let now = Instant::now();
         if now - self.last_received >= IDLE_TIMEOUT {
             return Poll::Ready(CloseReason::ByServer(
@@ -153,7 +156,8 @@ impl Session {
         self.poll_frames(connection, context)
     }
 
-    /// Ends the streams, and answers the open calls. The client can then repeat all other calls with its next ticket.
+    /// Stops the streams and lets the open calls finish, up to a timeout. If they all do, the client is notified that
+    /// it can safely retry any other calls with its next ticket.
     async fn finish_calls(&mut self, connection: &mut Connection) {
         self.jobs.clear();
         let answering = poll_fn(|context| {
@@ -168,7 +172,7 @@ impl Session {
         }
     }
 
-    /// Reads requests, and starts their calls.
+    /// Reads requests from the socket and starts their calls or streams.
     fn poll_requests(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
         for _ in 0..READS_PER_POLL_MAX {
             if let Some(pause) = &mut self.intake_throttle {
@@ -200,7 +204,7 @@ impl Session {
         Poll::Pending
     }
 
-    /// Writes the frames that the jobs have made.
+    /// Writes the frames in the outbox to the connection, and tracks whether the socket is blocked.
     fn poll_frames(&self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
         let caller = &self.caller;
         let blocked_since = &caller.socket.blocked_since;
@@ -219,7 +223,8 @@ impl Session {
     }
 }
 
-/// Each beat also wakes the session, which then looks whether the socket is silent.
+/// Periodically sends a ping and a heartbeat notification. Each one also wakes the session, which then checks its idle
+/// timeout.
 async fn send_heartbeats(caller: Rc<Caller>) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;

@@ -1,7 +1,8 @@
-//! The frames that a socket's calls and streams have made, until the kernel takes them.
+//! Holds the frames produced by a socket's calls and streams until the kernel accepts them.
 //!
-//! Invariant: the outbox has at most one notification of events. The streams take turns, and the next turn begins when
-//! all frames are written. Answers need no turn: a blocked socket is not read, so its open calls bound them.
+//! Invariant: the outbox holds at most one event notification. Streams take turns to send, and the next turn begins
+//! once all frames are written. Responses don't need a turn: a blocked socket is not read, so they are bounded by its
+//! open calls.
 
 use std::cell::{Cell, RefCell};
 
@@ -11,7 +12,8 @@ use tokio_websockets::Message;
 use super::connection::Connection;
 use crate::sockets::{hub::account::Charge, protocol::BEAT_BEFORE_LONG};
 
-/// A longer frame is announced. Ordinary notifications of events are shorter.
+/// Frames larger than this many bytes are preceded by a heartbeat that announces them. Normal event notifications are
+/// smaller.
 const LARGE_FRAME_BYTES: usize = 20 * 1024;
 
 pub(super) struct Outbox {
@@ -34,7 +36,7 @@ impl Outbox {
         self.frames.borrow_mut().push(frame);
     }
 
-    /// Waits until a stream may send.
+    /// Waits until it is the calling stream's turn to send an event notification.
     pub(super) async fn turn(&self) -> SemaphorePermit<'_> {
         self.turn.acquire().await.expect("nothing closes the semaphore")
     }
@@ -49,7 +51,7 @@ impl Outbox {
         self.frames.borrow_mut().drain(..).for_each(|frame| connection.send(frame));
     }
 
-    /// Notes that the connection has written all frames.
+    /// Records that all frames were written, which releases their memory and lets the next stream send.
     pub(super) fn mark_flushed(&self) {
         self.unsent_bytes.set(0);
         if self.holds_turn.take() {

@@ -1,4 +1,5 @@
-//! Publishes: in the order of their socket, and once even if a client resends them to another server.
+//! The publish methods. A socket's messages are published in order, and exactly once even if the client resends them to
+//! another server.
 
 use std::{
     cell::RefCell,
@@ -31,10 +32,12 @@ use crate::sockets::protocol::{
     params::{Params, missing},
 };
 
-/// Two attempts of a publish can be so far apart: a server may read one late, and then retry it until its timeout.
+/// Minimum deduplication window that a topic needs for resends. Two attempts of a publish can be this far apart,
+/// because a server may read one late and then retry it until its timeout.
 const DEDUP_WINDOW_MIN: Duration = IDLE_TIMEOUT.saturating_add(TIMEOUT_MAX);
 
-/// A socket's publishes by their topics, each with the signal that starts it. Only the first of a queue runs.
+/// A socket's pending publishes, queued per topic. Each entry is the signal that starts a publish, and only the head of
+/// a queue runs.
 pub(super) type Queues = RefCell<HashMap<String, VecDeque<Rc<Notify>>>>;
 
 pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -50,7 +53,8 @@ pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     Ok(Box::pin(async move { call.await.map_err(|failure| attempt.adjust_for_resend(failure)) }))
 }
 
-/// Publishes several messages, and answers with a result for each. `null` stands for one that was left untried.
+/// Publishes several messages and responds with a result for each. The result is `null` for a message that was not
+/// attempted.
 pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
     let topic = caller.writable_topic(params)?;
     let attempt = Attempt::read(params, timeout)?;
@@ -71,7 +75,7 @@ pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: D
         message.finish()?;
     }
 
-    // A batch must not multiply the messages that the user's rate allows.
+    // Charge each message as a call, so that batching can't bypass the user's rate limit.
     if let Some(user) = caller.user() {
         user.calls.spend(publishes.len() - 1);
     }
@@ -104,7 +108,7 @@ fn with_delay_and_id(mut publish: Publish, caller: &Caller, params: &mut Params,
     }
 }
 
-/// One call that publishes.
+/// The deadline and resend flag of one publish call.
 #[derive(Clone, Copy)]
 struct Attempt {
     deadline: Instant,
@@ -116,7 +120,8 @@ impl Attempt {
         Ok(Self { deadline: Instant::now() + timeout, is_resend: params.switch("resend")? })
     }
 
-    /// Waits for the call's turn.
+    /// Waits until the publish reaches the head of its queue. For a resend, first checks that the topic's deduplication
+    /// window is long enough.
     async fn begin(self, place: &QueueSlot, publish: &Publish) -> Result<()> {
         if self.is_resend {
             timeout_at(self.deadline, Box::pin(check_window(publish))).await.map_err(|_| Failure::timeout())??;
@@ -132,7 +137,7 @@ impl Attempt {
         self.deadline.checked_duration_since(Instant::now()).ok_or_else(Failure::timeout)
     }
 
-    /// The attempt before a resend may have been stored.
+    /// Marks the outcome of a failed resend as unknown, because the earlier attempt may have been stored.
     fn adjust_for_resend(self, failure: Failure) -> Failure {
         if self.is_resend { failure.with_outcome(Outcome::Unknown) } else { failure }
     }
@@ -141,7 +146,8 @@ impl Attempt {
 struct Batch {
     place: QueueSlot,
     attempt: Attempt,
-    /// A partition remembers one id for each write. So only messages that share their id can share a write.
+    /// The deduplication id shared by all messages of the batch, if any. A partition records one id per write, so only
+    /// messages with the same id can be combined into one write.
     shared_id: Option<Digest>,
     publishes: Vec<Publish>,
 }
@@ -169,12 +175,13 @@ impl Batch {
         Ok(Object::default().with("answers", results).into())
     }
 
-    /// Stores the messages of one partition, and returns the results of those that it has tried.
+    /// Stores the batch's messages for one partition, and returns the results of those that were attempted.
     async fn store_part(&self, partition: u32, indexes: &[usize]) -> Vec<Result<Published>> {
         let publishes = indexes.iter().map(|index| self.publishes[*index].clone().in_partition(partition));
         let Some(id) = self.shared_id else { return self.store_each(publishes).await };
 
-        // If the topic is created anew just now, two parts can meet in one partition. Neither is a duplicate.
+        // If the topic is being recreated, two parts can end up in the same partition. Include the partition in the id
+        // so that neither is treated as a duplicate.
         let id = [id.as_ref(), &partition.to_be_bytes()].concat();
         let together = publishes.reduce(Publish::and).expect("a part has a message").id(id);
         match self.attempt.store(together).await {
@@ -184,7 +191,8 @@ impl Batch {
         }
     }
 
-    /// Ends at a failure that the client may repeat, so that no message overtakes that one.
+    /// Stores messages one at a time. Stops at the first retryable failure, so that no later message overtakes the
+    /// failed one.
     async fn store_each(&self, publishes: impl Iterator<Item = Publish>) -> Vec<Result<Published>> {
         let mut results = Vec::new();
         for publish in publishes {
@@ -199,8 +207,9 @@ impl Batch {
         results
     }
 
-    /// Whether the client should send the messages again, under other ids. An earlier attempt that is still under way
-    /// may yet find room in a full topic, but is as invalid as this one.
+    /// Returns whether the client should resend the messages of a failed combined write individually, under new ids.
+    /// That is safe for an invalid write, since an earlier attempt would be invalid too. For a full topic it is only
+    /// safe if this is not a resend, because an earlier attempt that is still in flight could yet succeed.
     fn may_succeed_individually(&self, failure: &Failure) -> bool {
         let is_too_much = match failure.kind {
             ErrorKind::Invalid => true,
@@ -223,7 +232,8 @@ async fn check_window(publish: &Publish) -> Result<()> {
     Err(Failure::invalid("the topic may no longer deduplicate the first attempt; give it a dedup_window of 2m or more"))
 }
 
-/// Binds an id to its user, so that nobody can suppress another's message. A user's name has no line break.
+/// Derives a deduplication id that is scoped to `user`, so that no user can suppress another's messages. The separator
+/// is unambiguous because user names can't contain line breaks.
 fn deduplication_id(user: &str, id: &str) -> Result<Digest> {
     if !(1..=ID_BYTES_MAX).contains(&id.len()) {
         return Err(Failure::invalid(format!("`id` must have 1 to {ID_BYTES_MAX} bytes")));
@@ -231,7 +241,7 @@ fn deduplication_id(user: &str, id: &str) -> Result<Digest> {
     Ok(digest(&SHA256, format!("{user}\n{id}").as_bytes()))
 }
 
-/// The place of a publish in its queue.
+/// A publish call's place in its socket's queue for a topic. Dropping it lets the next publish start.
 struct QueueSlot {
     caller: Rc<Caller>,
     topic: Topic,

@@ -1,7 +1,7 @@
-//! A socket's subscription to a room: a cursor into the feed's buffer, and no queue.
+//! A socket's subscription to a room. It has no queue of its own, only a cursor into the shared feed's buffer.
 //!
-//! Invariant: the cursor is behind exactly the events that were sent. Each step goes on from it, in the buffer or in the
-//! cluster, so a change between the two neither repeats nor skips a message.
+//! Invariant: the cursor is positioned right after the last event that was sent. Every step continues from the cursor,
+//! whether it reads the buffer or the cluster, so switching between the two never repeats or skips a message.
 
 use std::{future::poll_fn, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::sockets::{
     protocol::failure::{Failure, Result},
 };
 
-/// The longest turn of a reader that catches up. It would wait for ever for a message that a restore has taken back.
+/// Timeout for one catch-up read. Without it, a reader would wait forever for a message that a restore rolled back.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Reader {
@@ -31,9 +31,10 @@ pub(super) struct Reader {
     topic_id: u64,
     feed: FeedHandle,
     cursor: Cursor,
-    /// Messages below this offset were gone when the reader began. It must not get them from the buffer.
+    /// The first offset that the reader may take from the shared buffer. Earlier messages were already removed from the
+    /// topic when the reader started.
     shared_from: u64,
-    /// The time of the last trouble that the reader need not report.
+    /// The time of the feed's last transient error that was already reported or predates this reader.
     reported: Option<Instant>,
 }
 
@@ -67,7 +68,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Sends one notification from the buffer. The longer the socket takes to get its turn, the more that carries.
+    /// Sends one notification from the shared buffer. The longer the stream waits for its turn to send, the more events
+    /// the notification carries.
     async fn send_buffered(&mut self) {
         let caller = &self.stream.caller;
         let turn = caller.outbox.turn().await;
@@ -93,9 +95,10 @@ impl Reader {
         self.stream.report(failure).await;
     }
 
-    /// Reads one batch from the cluster, and sends it.
+    /// Reads one batch of messages directly from the cluster and sends it to the client.
     async fn catch_up(&mut self) -> Result<()> {
-        // The subscriber starts before any turn is taken, so that the rooms of a dead shard hold up no others.
+        // Start the subscriber before acquiring any permits, so that rooms on an unavailable shard don't hold up other
+        // rooms.
         let subscriber = match self.subscriber().await {
             Ok(subscriber) => subscriber,
             Err(error) => return self.stream.handle_error(error.into()).await,
@@ -112,7 +115,7 @@ impl Reader {
             return Ok(());
         }
 
-        // The server's turn ends before the socket can block.
+        // Release the server-wide permit before sending, which may block on the socket.
         let batch = timeout(CATCH_UP_TIMEOUT, reservation.hold_during(self.read_batch(subscriber))).await;
         drop(server_turn);
         match batch {
@@ -135,7 +138,8 @@ impl Reader {
         batch
     }
 
-    /// A feed has ended at another place than this reader's. After a restore, the reader's history may be the right one.
+    /// Returns the error to report when the feed failed at a different position than this reader's. The feed's error
+    /// may not apply: after a restore, the reader's history may be the valid one.
     async fn own_failure(&self) -> Failure {
         match self.subscriber().await {
             Err(error) if !error.may_pass() => error.into(),
@@ -148,7 +152,7 @@ impl Reader {
     }
 }
 
-/// Charges a user for a read that a cancel cuts off. The nodes have done its work all the same.
+/// Charges a user for a read that is cancelled before it completes, since the cluster did the work regardless.
 struct CancelledReadGuard<'a>(Option<&'a User>);
 
 impl Drop for CancelledReadGuard<'_> {

@@ -1,6 +1,7 @@
-//! Opens and cancels subscriptions and watches, and sends the events that a socket reads by itself.
+//! Opens and cancels subscriptions and watches, and sends the events that a socket reads directly from the cluster.
 //!
-//! Invariant: a stream's events follow the answer that opens it, and none follows the answer that cancels it.
+//! Invariant: a stream's events are only sent after the response that opens it, and never after the response that
+//! cancels it.
 
 use std::{
     future::poll_fn,
@@ -30,25 +31,27 @@ use crate::sockets::{
     },
 };
 
-/// A batch ends with the event that reaches so many bytes.
+/// Size limit of a batch of events in bytes. The batch ends with the event that reaches the limit.
 pub(super) const BATCH_BYTES: usize = 2 * 1024 * 1024;
-/// An event counts as at least so many bytes for its user's rate, because each costs the nodes a read.
+/// Minimum number of bytes that an event is charged against its user's read rate, because every event costs the cluster
+/// a read.
 const EVENT_BYTES_MIN: usize = 512;
-/// A stream that may not read looks again after about this time.
+/// Approximate interval at which a throttled stream checks whether it may read again.
 const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause of a stream after a temporary error.
+/// How long a stream backs off after a transient error.
 const ERROR_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The start of a stream.
+/// A future that opens a subscription or a watch.
 pub(super) type OpenStreamFuture = LocalBoxFuture<'static, Result<OpenedStream>>;
 
 pub(super) struct OpenedStream {
     pub(super) answer: Object,
-    /// Sends the events, and returns the error that ends them.
+    /// A future that sends the stream's events and resolves to the error that terminates the stream.
     pub(super) events: LocalBoxFuture<'static, Failure>,
 }
 
-/// Admits the stream that a method opens.
+/// Admits a new stream that is opened by `method`, and returns the job that runs it. Fails if the id is in use or the
+/// socket is at its stream limit.
 pub(super) fn open(
     caller: &Rc<Caller>,
     id: &Id,
@@ -87,7 +90,7 @@ pub(super) fn cancel(caller: &Caller, mut params: Params) -> Result<Value> {
     Ok(json!({}))
 }
 
-/// A subscription or a watch of a socket.
+/// A subscription or watch on a socket, identified by the id of the call that opened it.
 #[derive(Clone)]
 pub(super) struct Stream {
     pub(super) caller: Rc<Caller>,
@@ -116,7 +119,7 @@ impl Stream {
             failure = sending => Some(failure),
         };
 
-        // A cancel has freed the id already, and a new stream may have it by now.
+        // A cancellation has already released the id, and a new stream may be using it by now.
         if failure.is_some() {
             caller.streams.borrow_mut().remove(id);
         }
@@ -127,14 +130,15 @@ impl Stream {
         }
     }
 
-    /// Sends all events of a source that no other socket shares.
+    /// Forwards events from a source that is not shared with other sockets, until a fatal error occurs. Returns that
+    /// error.
     pub(super) async fn forward(self, mut source: Source, _place: Charge) -> Failure {
         loop {
             self.wait_for_quota().await;
 
             let has_backlog = source.has_backlog();
 
-            // Other streams may use the allowance up while this one waits for an event.
+            // Other streams may use up the quota while this one is waiting for an event.
             let reading = poll_fn(|context| match self.may_read() {
                 true => self.poll_batch(&mut source, context).map(Some),
                 false => Poll::Ready(None),
@@ -152,7 +156,8 @@ impl Stream {
         }
     }
 
-    /// Whether the server's memory, the socket's unsent batches and the user's rate allow another batch.
+    /// Returns whether the server's memory, the socket's unsent batches and the user's rate limit allow reading another
+    /// batch.
     fn may_read(&self) -> bool {
         let caller = &self.caller;
         let has_capacity = caller.batch_memory.used() < caller.limits.batches * BATCH_BYTES / 2;
@@ -165,7 +170,8 @@ impl Stream {
         }
     }
 
-    /// Takes all events that have come, because the budget can't count those within the source.
+    /// Polls `source` for all available events, up to `BATCH_BYTES`. Events are drained eagerly because the memory
+    /// budget can't account for those buffered inside the source.
     pub(super) fn poll_batch(&self, source: &mut Source, context: &mut Context<'_>) -> Poll<Batch> {
         let mut batch = Batch { events: Vec::new(), bytes: self.caller.batch_memory.charge(0), interruption: None };
         while batch.interruption.is_none() && batch.bytes.amount() < BATCH_BYTES {
@@ -186,7 +192,7 @@ impl Stream {
         Poll::Ready(batch)
     }
 
-    /// Sends a batch. Fails if the batch ends the stream.
+    /// Sends a batch of events to the client. Fails if the batch ends with a fatal error.
     pub(super) async fn send_batch(&self, batch: Batch) -> Result<()> {
         let mut unsent = &batch.events[..];
         while !unsent.is_empty() {
@@ -202,7 +208,7 @@ impl Stream {
         }
     }
 
-    /// Reports a temporary error and pauses, or fails with a final one.
+    /// Reports a transient error to the client and backs off, or returns a fatal error.
     pub(super) async fn handle_error(&self, interruption: SourceError) -> Result<()> {
         match interruption {
             SourceError::Transient(failure) => self.report(failure).await,
@@ -212,7 +218,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Tells the client of a temporary error.
+    /// Sends the client a notification about a transient error.
     pub(super) async fn report(&self, failure: Failure) {
         let turn = self.caller.outbox.turn().await;
         let (notification, count) = self.notification(&[events::transient_error(&self.caller.redact(failure))]);
@@ -229,16 +235,16 @@ impl Stream {
     }
 }
 
-/// Events that one socket has read, and the error behind them.
+/// A batch of events that one socket read from the cluster, and the error that followed them, if any.
 pub(super) struct Batch {
     events: Vec<Box<str>>,
     bytes: Charge,
     interruption: Option<SourceError>,
 }
 
-/// An error of a source.
+/// An error from reading a subscription or watch from the cluster.
 pub(super) enum SourceError {
-    /// The source goes on.
+    /// A temporary error, after which the source keeps producing events.
     Transient(Failure),
     Fatal(Failure),
 }
@@ -249,14 +255,15 @@ impl From<kv_client::Error> for SourceError {
     }
 }
 
-/// A reader of the cluster.
+/// A source of events from the cluster: a topic subscription or a key watch.
 pub(super) enum Source {
     Topic(Subscriber),
     Watch { watching: Box<Watching>, keys_only: bool },
 }
 
 impl Source {
-    /// Whether messages from before its start are unread. Other sources mostly wait, and must reserve no memory for that.
+    /// Returns whether the source still has unread messages that were stored before it started. Sources without a
+    /// backlog spend most of their time waiting, and must not reserve memory while they do.
     fn has_backlog(&self) -> bool {
         let Self::Topic(subscriber) = self else { return false };
         let mut partitions = subscriber.position().cursors().iter().zip(subscriber.stored_at_start());

@@ -1,4 +1,4 @@
-//! The methods that manage and read topics.
+//! The socket server's methods for managing and reading topics.
 
 use std::{rc::Rc, time::Duration};
 
@@ -55,7 +55,7 @@ pub(super) fn describe(caller: &Rc<Caller>, params: &mut Params, timeout: Durati
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(describe)))
 }
 
-/// Turns the numbers that can have 64 bits into strings.
+/// Recursively converts the JSON numbers that may need 64 bits into strings.
 fn quote_counts(value: &mut Value) {
     match value {
         Value::Number(number) => *value = number.to_string().into(),
@@ -90,7 +90,8 @@ pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(history)))
 }
 
-/// The cluster places each start, also if a feed runs. A feed may lag, and knows nothing of a deletion yet.
+/// Opens a topic subscription. The start position is always resolved by the cluster, even if the room has a running
+/// feed, because a feed may lag and may not have seen a deletion yet.
 pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration) -> Result<OpenStreamFuture> {
     let topic = stream.caller.readable_topic(params)?;
     let start = params.text("from")?.map_or(Ok(Start::Now), |from| from.parse())?;

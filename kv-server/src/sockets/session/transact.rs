@@ -1,4 +1,4 @@
-//! Transactions, which only backends may run.
+//! The `transact` method, which only backends (tickets with the `all` permission) may call.
 
 use std::{rc::Rc, time::Duration};
 

@@ -1,16 +1,18 @@
-//! The audit log of a node: a line of JSON for each refusal and administrative operation, and by choice for writes and reads.
+//! A node's audit log: one JSON line for each rejected request and administrative operation, and optionally for writes
+//! and reads.
 //!
-//! - For a transaction, the field `what` is `transact_put`, `transact_delete`, `transact_increment` or `transact_get`.
-//! - For a command on a topic, the key is the partition's head. `what` is `topic_` followed by `append`, `claim`,
+//! - For a transaction, the `what` field is `transact_put`, `transact_delete`, `transact_increment` or `transact_get`.
+//! - For a topic command, the key is the partition's head key, and `what` is `topic_` followed by `append`, `claim`,
 //!   `ack`, `retry_dead`, `discard_dead`, `rewind`, `purge`, `remove_group`, `configure`, `sweep` or `close`.
-//! - An operation that is repeated within a minute appears once.
-//! - The meta shard's leader writes the events of `cluster`.
-//! - Only its owner can read the file.
+//! - An operation that is repeated within a minute is only logged once.
+//! - Events attributed to `cluster` are written by the meta shard's leader.
+//! - The file is only readable by its owner.
 //!
-//! Invariant: no caller waits for it. A thread of its own writes. Lines that find no room or can't be written are counted,
-//! and the log says so once it works again.
+//! Invariant: requests never wait for the audit log, which is written by a dedicated thread. Lines that don't fit in
+//! the queue or can't be written are counted, and the count is written to the audit log once it works again.
 //!
-//! Invariant: administration, refusals and operations on keys each have a queue, so a flood of one kind costs no line of another.
+//! Invariant: administrative operations, rejections and key operations have separate queues, so a flood of one kind
+//! never causes lines of another kind to be dropped.
 
 mod sink;
 #[cfg(test)]
@@ -37,61 +39,63 @@ use serde_json::json;
 use self::sink::Sink;
 use crate::support::locks::lock;
 
-/// Bytes of waiting lines in each of the queues for administration and for keys. Further lines are lost.
+/// Maximum size in bytes of each of the two audit queues, for administrative and for key operations. Lines that don't
+/// fit are dropped.
 const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Callers with a refusal that waits. Refusals of further ones are lost.
+/// Maximum number of distinct clients with a rejection waiting to be logged. Rejections of additional clients are
+/// dropped.
 const CALLERS_MAX: usize = 1_024;
-/// Pause between two writes.
+/// Interval at which queued audit lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// The refusals of a caller in this time become one line.
+/// All rejections of the same client within this interval are aggregated into one audit line.
 const REFUSAL_AGGREGATION_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node that ends waits for its last lines.
+/// How long a stopping node waits for its remaining audit lines to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The place and the contents of an audit log.
+/// The configuration of an audit log: where it is written and what it records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AuditLog {
-    /// The file; `None` for the standard output.
+    /// The file to write the audit log to, or `None` for standard output.
     pub file: Option<PathBuf>,
-    /// The contents.
+    /// Which operations are recorded in the audit log.
     pub audited: Audited,
 }
 
 impl AuditLog {
-    /// A log in this file, or on the standard output.
+    /// Creates the configuration for an audit log that is written to `file`, or to standard output if that is `None`.
     #[must_use]
     pub fn new(file: Option<PathBuf>, audited: Audited) -> Self {
         Self { file, audited }
     }
 }
 
-/// The contents of an audit log. Each includes those before it.
+/// Which operations an audit log records. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audited {
-    /// Refusals and administrative operations.
+    /// Record rejected requests and administrative operations.
     Acts,
-    /// Operations that change keys.
+    /// Record operations that modify keys, in addition to rejections and administrative operations.
     Writes,
-    /// Gets, scans and watches.
+    /// Record gets, scans and watches, in addition to everything else.
     Reads,
 }
 
-/// A caller and its request.
+/// The part of an audit line that describes a client and its request.
 #[derive(Default)]
 pub(crate) struct Line {
-    /// Empty if the caller is not known.
+    /// The name of the user who made the request, or empty if unknown.
     pub(crate) user: String,
     pub(crate) from: Option<SocketAddr>,
     pub(crate) what: String,
-    /// For a range: its lowest key.
+    /// The key that the request accessed, or the first key of a range.
     pub(crate) key: Option<Vec<u8>>,
-    /// The first key behind a range, if it has an end.
+    /// The exclusive end of the accessed key range, if it is bounded.
     pub(crate) to: Option<Vec<u8>>,
 }
 
 impl Line {
-    /// A line without a key. A long description is cut.
+    /// Creates an audit line without a key. An overly long description `what` is truncated.
     pub(crate) fn new(user: &str, from: Option<SocketAddr>, what: &str) -> Self {
         let what = match what.len() > AUDIT_EVENT_BYTES_MAX {
             true => {
@@ -104,13 +108,13 @@ impl Line {
     }
 }
 
-/// A line with its outcome.
+/// A complete audit line: the request, its outcome and a timestamp.
 struct Record {
     time: SystemTime,
     line: Line,
     outcome: &'static str,
     reason: String,
-    /// The number of refusals or lost lines that it stands for; else 0.
+    /// The number of rejections or dropped lines that this record aggregates, or 0 for an ordinary record.
     count: u64,
 }
 
@@ -143,15 +147,15 @@ impl Record {
 
 #[derive(Default)]
 struct Queues {
-    /// Administrative operations, and operations on keys, each with their bytes.
+    /// The queues for administrative operations and for key operations, each with its size in bytes.
     lines: [(Vec<Record>, usize); 2],
-    /// The first refusal of each caller, by user, host and outcome.
+    /// The first pending rejection for each combination of user, IP address and outcome.
     refusals: BTreeMap<(String, Option<IpAddr>, &'static str), Record>,
-    /// Lost lines that the log does not name yet.
+    /// Number of dropped lines that have not been reported in the audit log yet.
     unreported: u64,
 }
 
-/// The queues of an audit log. Until it is opened, it takes nothing.
+/// Queues audit lines for the writer thread. Lines are discarded until the audit log is opened.
 pub(crate) struct Audit {
     audited: OnceLock<Audited>,
     queues: Mutex<Queues>,
@@ -163,7 +167,7 @@ impl Audit {
         Arc::new(Self { audited: OnceLock::new(), queues: Mutex::default(), lost })
     }
 
-    /// Opens the file, and starts the thread.
+    /// Opens the audit log's output and starts the writer thread.
     pub(crate) fn open(self: &Arc<Self>, log: &AuditLog) -> io::Result<Writer> {
         let mut sink = Sink::open(log.file.clone())?;
         let audit = Arc::clone(self);
@@ -185,17 +189,17 @@ impl Audit {
         Ok(Writer { close, ended })
     }
 
-    /// Whether the log has these contents.
+    /// Returns whether the audit log is open and records operations of level `audited`.
     pub(crate) fn is_enabled_for(&self, audited: Audited) -> bool {
         self.audited.get() >= Some(&audited)
     }
 
-    /// Begins the line of an administrative operation, or of one on a key.
+    /// Starts an audit line for an administrative or key operation. The line is queued once its outcome is known.
     pub(crate) fn begin(self: &Arc<Self>, line: Line) -> PendingLine {
         PendingLine { audit: Arc::clone(self), line: Some(line) }
     }
 
-    /// Notes a refusal.
+    /// Records a rejected request. Repeated rejections of the same client are aggregated.
     pub(crate) fn record_refusal(&self, line: impl FnOnce() -> Line, outcome: &'static str, reason: &str) {
         if !self.is_enabled_for(Audited::Acts) {
             return;
@@ -249,19 +253,20 @@ impl Audit {
     }
 }
 
-/// A line that waits for its outcome. If its caller goes away, the outcome is `unknown`.
+/// An audit line for an operation that has not completed yet. If it is dropped, for example because the client
+/// disconnected, the outcome is logged as `unknown`.
 pub(crate) struct PendingLine {
     audit: Arc<Audit>,
     line: Option<Line>,
 }
 
 impl PendingLine {
-    /// Ends it with a success or an error.
+    /// Queues the audit line with the operation's outcome: `error`, or success if that is `None`.
     pub(crate) fn end(mut self, error: Option<&Error>) {
         match error {
             None => self.push("ok", ""),
             Some(error) if error.outcome() == Outcome::Unknown => self.push("unknown", error.message()),
-            // The client asks the leader next, and that one audits the operation.
+            // The client will retry at the leader, which audits the operation itself.
             Some(error) if matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::StaleEpoch) => {
                 self.push("redirected", "")
             }
@@ -282,7 +287,7 @@ impl Drop for PendingLine {
     }
 }
 
-/// The thread. It writes its last lines when this is dropped.
+/// A handle to the audit log's writer thread. Dropping it flushes the remaining lines and stops the thread.
 pub(crate) struct Writer {
     close: mpsc::Sender<()>,
     ended: mpsc::Receiver<()>,

@@ -1,6 +1,6 @@
-//! Writes the audit log to the standard output, or to a file that rotates.
+//! Writes the audit log to standard output or to a rotating file.
 //!
-//! The file is opened for each write, so another program may move it away at any time.
+//! The file is reopened for each write, so another program can move it away at any time.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -12,9 +12,9 @@ use std::{
 
 use crate::support::locks::lock;
 
-/// A file of this size becomes `FILE.1`.
+/// Size in bytes at which the audit log file is rotated to `FILE.1`.
 pub(super) const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// Older files that are kept.
+/// Number of rotated audit log files to keep.
 pub(super) const OLDER_FILES: u32 = 9;
 
 pub(super) struct Sink {
@@ -23,10 +23,11 @@ pub(super) struct Sink {
 }
 
 impl Sink {
-    /// Checks that the file can be written.
+    /// Creates a sink for `file`, or for standard output if it is `None`. Fails if the file is not a writable regular
+    /// file.
     pub(super) fn open(file: Option<PathBuf>) -> io::Result<Self> {
         if let Some(path) = &file {
-            // A pipe would block here, and its reader would see an end after each write.
+            // Opening a pipe would block here, and its reader would see EOF after every write.
             if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
                 return Err(io::Error::other("it is not a regular file; name a file, or `stdout`"));
             }
@@ -35,7 +36,7 @@ impl Sink {
         Ok(Self { file, is_failing: false })
     }
 
-    /// Appends whole lines. Returns `false` if they are lost.
+    /// Appends complete lines to the audit log. Returns `false` if the write failed and the lines are lost.
     pub(super) fn append(&mut self, lines: &str) -> bool {
         let written = match &self.file {
             _ if lines.is_empty() => return true,
@@ -58,7 +59,7 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn append(path: &Path, lines: &str) -> io::Result<()> {
-    // The members of a host share the file, and none may rotate or cut it during the write of another.
+    // All nodes in a process share the file, so none may rotate or truncate it while another is writing.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = lock(&WRITING);
     if fs::metadata(path).is_ok_and(|found| found.len() >= FILE_BYTES_MAX) {
@@ -66,13 +67,14 @@ fn append(path: &Path, lines: &str) -> io::Result<()> {
     }
     let mut file = open(path)?;
     let before = file.metadata()?.len();
-    // A full disk must not leave half a line.
+    // Roll back on failure, so that a full disk doesn't leave a partial line.
     file.write_all(lines.as_bytes()).or_else(|error| file.set_len(before).and(Err(error)))
 }
 
 fn rotate(path: &Path) -> io::Result<()> {
     let older = |number: u32| PathBuf::from([path.as_os_str(), number.to_string().as_ref()].join(".".as_ref()));
-    // Only the files below a gap move, so a rotation that fails again and again drops no further ones.
+    // Only shift the files up to the first gap, so that a repeatedly failing rotation doesn't keep discarding old
+    // files.
     let mut free = 1;
     while free < OLDER_FILES && older(free).try_exists()? {
         free += 1;

@@ -56,7 +56,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
     audit.write(&mut sink, true);
     let users = |outcome| {
         let mut users: Vec<_> = lines(file.path(), outcome).iter().map(|line| line["user"].clone()).collect();
-        // The lines are in the order of a wall clock.
+        // The lines are ordered by wall clock time, so sort them for a deterministic comparison.
         users.sort_by_key(Value::to_string);
         users
     };

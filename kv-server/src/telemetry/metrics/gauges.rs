@@ -1,5 +1,5 @@
-//! Gauges that are set at each scrape from the node's report. Each has a row with its name, its help, and a function
-//! that reads it.
+//! Gauges that are set from the node's status report on every scrape. Each is defined by a table row with its name, its
+//! help text, and a function that extracts its value.
 
 use kv_core::{
     message::SlowReason,
@@ -130,7 +130,8 @@ fn followers(shard: &ShardStatus, condition: fn(&FollowerStatus) -> bool) -> f64
     shard.followers.iter().filter(|follower| condition(follower)).count() as f64
 }
 
-/// The gauges, and the counters that the event loop and the core keep.
+/// The metrics that are set from the node's status report: gauges, and counters whose totals are maintained by the
+/// event loop and the core.
 pub(super) struct Gauges {
     node_gauges: [Gauge; NODE_GAUGES.len()],
     shard_gauges: [GaugeVec; SHARD_GAUGES.len()],
@@ -176,7 +177,8 @@ impl Gauges {
         }
     }
 
-    /// Sets all gauges. Replicas that have left the node, and followers of shards that others lead now, disappear.
+    /// Updates all metrics from `report`. Removes the series for replicas that left the node, and for followers of
+    /// shards that this node no longer leads.
     pub(super) fn set(&self, report: &Report) {
         for (gauge, (_, _, read)) in self.node_gauges.iter().zip(NODE_GAUGES) {
             gauge.set(read(report));
@@ -212,7 +214,7 @@ impl Gauges {
     }
 }
 
-/// The value of the label `shard`.
+/// Returns the value of the `shard` metric label for a shard.
 pub(super) fn label(shard: ShardId) -> String {
     shard.0.to_string()
 }

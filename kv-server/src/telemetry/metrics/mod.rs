@@ -1,8 +1,8 @@
-//! The metrics of one node. Each node has its own registry, since a process may run several nodes.
+//! The Prometheus metrics of one node. Each node has its own registry, because a process may run several nodes.
 //!
-//! Names begin with `kv_`. Metrics of the whole process begin with `process_`, as in other programs. Counters and
-//! histograms are updated where things happen, gauges at each scrape. Each counter exists from the start with 0,
-//! because a rate over a counter that appears with its first failure would miss that failure.
+//! Metric names start with `kv_`, except for process-wide metrics, which use the conventional `process_` prefix.
+//! Counters and histograms are updated as events occur, and gauges on each scrape. Every counter is initialized to 0 at
+//! startup, because a rate over a counter that only appears with its first failure would miss that failure.
 
 mod gauges;
 pub(crate) mod process;
@@ -41,38 +41,40 @@ pub(crate) use self::{
     topics::{TopicGauges, TopicStats, TopicTable},
 };
 
-/// In seconds, from the sync of a fast disk to a delay that stops a node.
+/// Histogram buckets for sync and turn durations in seconds, ranging from an fsync on a fast disk to a delay that
+/// stalls a node.
 const SYNC_BUCKETS: [f64; 14] =
     [0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0];
-/// Number of items in a turn or a batch.
+/// Histogram buckets for the number of items in an event loop turn or a WAL batch.
 const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0];
 
-/// Lines of log and output that the process has lost. All nodes of a process publish the same number.
+/// Number of log and output lines that the process dropped. All nodes in the process export the same value.
 pub(crate) static LOG_LINES_LOST: AtomicU64 = AtomicU64::new(0);
 
-/// A counter that no scrape shows, for a part that runs without a node.
+/// Returns a counter that is not registered anywhere, for testing a component without a node.
 #[cfg(test)]
 pub(crate) fn unregistered_counter() -> IntCounter {
     IntCounter::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }
 
-/// The same for a gauge.
+/// Returns a gauge that is not registered anywhere, for testing a component without a node.
 #[cfg(test)]
 pub(crate) fn unregistered_gauge() -> Gauge {
     Gauge::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }
 
-/// Counters of a port's connections.
+/// Counters for the connections that a listening port rejected, evicted or throttled.
 pub(crate) struct PortCounters {
-    /// New connections closed at once because the port was full.
+    /// Counts new connections that were closed immediately because the port was at its connection limit.
     pub(crate) refused: IntCounter,
-    /// Connections closed because they made no call in time, or had no call open when the port was full.
+    /// Counts connections that were closed because they made no call in time, or were idle when the port was at its
+    /// limit.
     pub(crate) evicted: IntCounter,
-    /// Pauses in reading a connection.
+    /// Counts how often reading from a connection was throttled.
     pub(crate) slowed: IntCounter,
 }
 
-/// Counters of what is closed when the memory of a port's connections is used up.
+/// Counters for the streams and connections that were closed because a port's connections exhausted their memory limit.
 pub(crate) struct UnreadCounters {
     pub(crate) streams: IntCounter,
     pub(crate) connections: IntCounter,
@@ -80,26 +82,26 @@ pub(crate) struct UnreadCounters {
 
 #[cfg(test)]
 impl UnreadCounters {
-    /// Counters that no scrape shows.
+    /// Returns counters that are not registered anywhere, for tests.
     pub(crate) fn unregistered() -> Self {
         Self { streams: unregistered_counter(), connections: unregistered_counter() }
     }
 }
 
-/// A reading of the counts since the start from which the node's vitals follow.
+/// A snapshot of the node's cumulative request and sync counts, from which its recent rates are computed.
 pub(crate) struct Totals {
     pub(crate) requests: Buckets,
     pub(crate) failed: u64,
     pub(crate) syncs: Buckets,
 }
 
-/// A node's registry, with the handles that are used often.
+/// A node's metrics registry, with handles to the frequently updated metrics.
 pub(crate) struct Metrics {
-    /// Requests of clients.
+    /// The count, outcome and latency of client requests.
     pub(crate) requests: RequestMetrics,
-    /// The topics whose partitions it leads.
+    /// Gauges for the topics whose partitions this node leads.
     pub(crate) topics: TopicGauges,
-    /// Snapshots, and holds of writes.
+    /// Metrics for snapshots, and for the brief write pauses with which snapshots and backups start.
     pub(crate) snapshots: SnapshotMetrics,
     registry: Registry,
     gauges: Gauges,
@@ -110,7 +112,7 @@ pub(crate) struct Metrics {
     log_lines_lost: IntCounter,
 }
 
-/// Metrics of turns and of the log.
+/// Metrics for event loop turns, WAL writes, the disk size and framed peer connections.
 struct WorkMetrics {
     turns: IntCounter,
     turn_inputs: Histogram,
@@ -141,7 +143,7 @@ impl WorkMetrics {
     }
 }
 
-/// Counters of what was refused, dropped or closed.
+/// Counters for messages, peers and connections that were rejected, dropped or closed.
 struct RefusalCounters {
     undelivered: IntCounter,
     messages: IntCounterVec,
@@ -149,7 +151,7 @@ struct RefusalCounters {
     marks_skipped: IntCounterVec,
     states_replaced: IntCounterVec,
     unread_closed: IntCounterVec,
-    /// Refused, evicted, slowed.
+    /// The per-port counters for rejected, evicted and throttled connections, in that order.
     connections: [IntCounterVec; 3],
 }
 
@@ -188,7 +190,7 @@ impl RefusalCounters {
 }
 
 impl Metrics {
-    /// An empty registry.
+    /// Creates a registry with the node's standard metrics.
     pub(crate) fn new() -> Self {
         let registry = Registry::default();
         let build =
@@ -211,84 +213,85 @@ impl Metrics {
         }
     }
 
-    /// Counts the streams and the connections that are closed because the memory of a port's connections is used up.
+    /// Returns the counters for streams and connections that are closed because a port's connections exhausted their
+    /// memory limit.
     pub(crate) fn unread_closed(&self) -> UnreadCounters {
         let closed = |what| self.refusals.unread_closed.with_label_values(&[what]);
         UnreadCounters { streams: closed("stream"), connections: closed("connection") }
     }
 
-    /// Counts what happens to the connections of a port.
+    /// Returns the counters for rejected, evicted and throttled connections on `port`.
     pub(crate) fn port(&self, port: &'static str) -> PortCounters {
         let [refused, evicted, slowed] =
             self.refusals.connections.each_ref().map(|counters| counters.with_label_values(&[port]));
         PortCounters { refused, evicted, slowed }
     }
 
-    /// Counts how the connections of a port begin.
+    /// Returns the metrics for plaintext connections and failed TLS handshakes on `port`.
     pub(crate) fn sockets(&self, port: &'static str) -> SocketCounters {
         self.security.sockets(port)
     }
 
-    /// Counts a call that was refused because of its caller.
+    /// Counts a call on `port` that was denied by authentication or authorization.
     pub(crate) fn denied(&self, port: &'static str) {
         self.security.denied.with_label_values(&[port]).inc();
     }
 
-    /// A counter of another module, which describes it.
+    /// Returns the counter `name` for use by another module, registering it with the help `text` on first use.
     pub(crate) fn custom_counter(&self, name: &'static str, text: &'static str) -> IntCounter {
         self.registry.custom_counter(name, text)
     }
 
-    /// A gauge of another module, which describes it.
+    /// Returns the gauge `name` for use by another module, registering it with the help `text` on first use.
     pub(crate) fn custom_gauge(&self, name: &'static str, text: &'static str) -> Gauge {
         self.registry.custom_gauge(name, text)
     }
 
-    /// Counts a turn.
+    /// Records an event loop turn, with its number of inputs and its duration.
     pub(crate) fn record_turn(&self, inputs: usize, took: Duration) {
         self.work.turns.inc();
         self.work.turn_inputs.observe(inputs as f64);
         self.work.turn_seconds.observe(took.as_secs_f64());
     }
 
-    /// Counts a batch that was written and synced.
+    /// Records a WAL batch that was written and synced, along with the WAL's new total size.
     pub(crate) fn record_log_sync(&self, took: Duration, records: usize, log_bytes: u64) {
         self.work.log_sync_seconds.observe(took.as_secs_f64());
         self.work.log_batch_records.observe(records as f64);
         self.work.log_bytes.set(log_bytes as f64);
     }
 
-    /// Sets the size of the disk that holds the data directory.
+    /// Sets the gauge for the total size of the disk that holds the data directory.
     pub(crate) fn set_disk_size(&self, bytes: u64) {
         self.work.disk_size_bytes.set(bytes as f64);
     }
 
-    /// Counts a connection on which a peer sends frames.
+    /// Counts an inbound peer connection that uses the framed protocol instead of gRPC.
     pub(crate) fn peer_framed(&self) {
         self.work.framed.inc();
     }
 
-    /// Counts a dropped message to a peer.
+    /// Counts a message to a peer that was dropped.
     pub(crate) fn undelivered(&self) {
         self.refusals.undelivered.inc();
     }
 
-    /// Counts a refused message of a peer. `reason` has few values.
+    /// Counts a rejected peer message. `reason` is used as a label, so it must have low cardinality.
     pub(crate) fn peer_message_refused(&self, reason: &'static str) {
         self.refusals.messages.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a node whose handshake was refused. `reason` has few values.
+    /// Counts a rejected peer handshake. `reason` is used as a label, so it must have low cardinality.
     pub(crate) fn peer_refused(&self, reason: &'static str) {
         self.refusals.peers.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a mark for which a replica was too busy.
+    /// Counts a checkpoint mark that a replica skipped because it was still busy with a checkpoint.
     pub(crate) fn mark_skipped(&self, shard: ShardId) {
         self.refusals.marks_skipped.with_label_values(&[label(shard)]).inc();
     }
 
-    /// Counts a replica's state that was replaced because a majority holds another one.
+    /// Counts a replica whose state was replaced because it diverged from that of a quorum.
     pub(crate) fn state_replaced(&self, shard: ShardId) {
         self.refusals.states_replaced.with_label_values(&[label(shard)]).inc();
     }
@@ -298,12 +301,13 @@ impl Metrics {
         Totals { requests: self.requests.latency_buckets(), failed: self.requests.failures(), syncs }
     }
 
-    /// Renders all metrics in Prometheus' text format, with gauges from the report.
+    /// Renders all metrics in the Prometheus text format, after updating the gauges from `report`.
     pub(crate) fn render(&self, report: &Report) -> String {
         self.refresh(report).text()
     }
 
-    /// The same for the members of a host, each with its id and report.
+    /// Renders the metrics of all nodes in a process in the Prometheus text format, given each node's id, metrics and
+    /// status report.
     pub(crate) fn render_members<'a>(members: impl Iterator<Item = (NodeId, &'a Self, &'a Report)>) -> String {
         registry::text_of_members(members.map(|(node, metrics, report)| (node, metrics.refresh(report).gather())))
     }

@@ -1,11 +1,11 @@
-//! Metrics of the whole process, with the names that other programs use.
+//! Process-wide metrics, with the conventional Prometheus names.
 
 use prometheus::{Counter, Gauge, IntCounter};
 
 use super::registry::{Registry, set_counter};
 use crate::telemetry::metrics::process_usage;
 
-/// The metrics; `None` where the system provides no values.
+/// The process-wide metrics, such as CPU time and memory. Holds `None` on systems that don't provide these values.
 pub(super) struct ProcessMetrics(Option<ProcessCollectors>);
 
 struct ProcessCollectors {
@@ -37,7 +37,7 @@ impl ProcessMetrics {
         }))
     }
 
-    /// Reads the current values.
+    /// Updates the process metrics with current values from the operating system.
     pub(super) fn set(&self) {
         let Some(known) = &self.0 else { return };
         if let Some(usage) = process_usage::of_this_process() {
@@ -53,10 +53,11 @@ impl ProcessMetrics {
     }
 }
 
-/// The name, help text and value of a metric without labels. A name that ends in `_total` is a counter's.
+/// The name, help text and value of an unlabelled metric. It is a counter if its name ends in `_total`, and otherwise a
+/// gauge.
 pub(crate) type Sample = (&'static str, &'static str, f64);
 
-/// A scrape of a process that runs no node: these samples, and the metrics of the process.
+/// Renders `samples` and the process metrics in the Prometheus text format, for a process that doesn't run a node.
 pub(crate) fn text_with(samples: &[Sample]) -> String {
     let registry = Registry::default();
     for &(name, help, value) in samples {

@@ -1,25 +1,25 @@
-//! Resource usage of this process as the system reports it, for metrics and for status responses.
+//! The resource usage of this process as reported by the operating system, for metrics and status responses.
 //!
-//! Linux only. *Not included*: usage of each node where several share a process. Written bytes are missing because Linux
-//! counts whole folios of the page cache for every small write (measured: 550 KiB for a block of 6 KiB); the node
-//! counts those of its log itself.
+//! Only Linux is supported. Usage is not broken down by node when several nodes share a process. Bytes written are
+//! omitted, because Linux counts whole page cache folios for every small write (550 KiB was measured for a 6 KiB
+//! block). The node counts its WAL writes itself instead.
 
-/// Usage since the process started.
+/// The resource usage of this process since it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProcessUsage {
-    /// The process id.
+    /// The operating system's id of the process.
     pub(crate) process: u64,
-    /// Start time, in clock ticks since the system started.
+    /// The start time of the process, in clock ticks since boot.
     pub(crate) started: u64,
-    /// CPU time in microseconds.
+    /// The total CPU time used by the process, in microseconds.
     pub(crate) cpu_micros: u64,
-    /// Voluntary context switches of its threads.
+    /// Total number of voluntary context switches across all threads of the process.
     pub(crate) voluntary_switches: u64,
-    /// Resident memory in bytes.
+    /// The resident memory (RSS) of the process, in bytes.
     pub(crate) resident_bytes: u64,
 }
 
-/// Usage of this process; `None` if the system does not report it.
+/// Returns the resource usage of this process, or `None` if the system doesn't report it.
 pub(crate) fn of_this_process() -> Option<ProcessUsage> {
     #[cfg(target_os = "linux")]
     {
@@ -31,7 +31,7 @@ pub(crate) fn of_this_process() -> Option<ProcessUsage> {
     None
 }
 
-/// Number of files and sockets that are open, and that may be open; `None` if the system does not report it.
+/// Returns the number of open file descriptors and their limit, or `None` if the system doesn't report them.
 pub(crate) fn files() -> Option<(u64, u64)> {
     #[cfg(target_os = "linux")]
     {
@@ -42,7 +42,7 @@ pub(crate) fn files() -> Option<(u64, u64)> {
     None
 }
 
-/// Start time in seconds since 1970; `None` if the system does not report it.
+/// Returns the start time of the process in seconds since the Unix epoch, or `None` if the system doesn't report it.
 pub(crate) fn started_unix_seconds() -> Option<f64> {
     #[cfg(target_os = "linux")]
     {
@@ -63,7 +63,8 @@ fn read() -> procfs::ProcResult<ProcessUsage> {
     let cpu_micros =
         u64::try_from(cpu.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(cpu.tv_nsec).unwrap_or(0) / 1_000;
 
-    // `/proc` has the switches only in a file for each thread, and a program that embeds a node may have thousands.
+    // `/proc` only reports context switches in per-thread files, and an application that embeds a node may have
+    // thousands of threads.
     let usage = getrusage(UsageWho::RUSAGE_SELF).map_err(std::io::Error::from)?;
     let voluntary_switches = u64::try_from(usage.voluntary_context_switches()).unwrap_or(0);
 
@@ -87,7 +88,7 @@ mod tests {
         assert!(before.resident_bytes > 100_000);
         assert!(before.started > 0);
         let mut after = before;
-        // Runs until the difference is visible, so that the test ends on fast and slow machines alike.
+        // Spin until the CPU time changes, so that the test works on both fast and slow machines.
         while after.cpu_micros == before.cpu_micros {
             after = of_this_process().expect("Linux tells");
         }
@@ -95,7 +96,7 @@ mod tests {
         assert_eq!((after.process, after.started), (before.process, before.started));
     }
 
-    /// The metric is a counter, so it must not fall when a thread ends.
+    /// Context switches are exported as a counter, so the total must not decrease when a thread exits.
     #[test]
     fn the_switches_of_a_thread_still_count_after_its_end() {
         let switches = || of_this_process().expect("Linux tells").voluntary_switches;

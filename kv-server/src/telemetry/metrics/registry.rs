@@ -1,4 +1,5 @@
-//! The registry of one node. Each metric is created once with its help text, and every scrape has the same order.
+//! The metrics registry of one node. Each metric is registered once with its help text, and every scrape lists the
+//! metrics in the same order.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -10,11 +11,11 @@ use prometheus::{
 
 use crate::support::locks::lock;
 
-/// The metrics of a node.
+/// A node's Prometheus registry, with helpers to create and register metrics.
 #[derive(Default)]
 pub(super) struct Registry {
     families: prometheus::Registry,
-    /// Those that other modules keep. They may be requested more than once.
+    /// The metrics owned by other modules, cached by name because they may be requested more than once.
     custom: Mutex<CustomMetrics>,
 }
 
@@ -27,59 +28,61 @@ struct CustomMetrics {
 const NAMED_ONCE: &str = "names and labels are constants, and each family is made once";
 
 impl Registry {
-    /// A counter without labels.
+    /// Registers and returns a counter without labels.
     pub(super) fn counter(&self, name: &str, help: &str) -> IntCounter {
         self.add(IntCounter::new(name, help))
     }
 
-    /// Counters with these labels.
+    /// Registers and returns a family of counters with the given labels.
     pub(super) fn counters(&self, name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
         self.add(IntCounterVec::new(Opts::new(name, help), labels))
     }
 
-    /// A counter of fractional values.
+    /// Registers and returns a floating-point counter.
     pub(super) fn float_counter(&self, name: &str, help: &str) -> prometheus::Counter {
         self.add(prometheus::Counter::new(name, help))
     }
 
-    /// A gauge without labels.
+    /// Registers and returns a gauge without labels.
     pub(super) fn gauge(&self, name: &str, help: &str) -> Gauge {
         self.add(Gauge::new(name, help))
     }
 
-    /// Gauges with these labels.
+    /// Registers and returns a family of gauges with the given labels.
     pub(super) fn gauges(&self, name: &str, help: &str, labels: &[&str]) -> GaugeVec {
         self.add(GaugeVec::new(Opts::new(name, help), labels))
     }
 
-    /// A histogram without labels.
+    /// Registers and returns a histogram without labels.
     pub(super) fn histogram(&self, name: &str, help: &str, buckets: &[f64]) -> Histogram {
         self.add(Histogram::with_opts(HistogramOpts::new(name, help).buckets(buckets.to_vec())))
     }
 
-    /// Histograms with these labels.
+    /// Registers and returns a family of histograms with the given labels.
     pub(super) fn histograms(&self, name: &str, help: &str, buckets: &[f64], labels: &[&str]) -> HistogramVec {
         self.add(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), labels))
     }
 
-    /// A counter of another module. Requests with the same name get the same counter.
+    /// Returns the counter `name` for use by another module, registering it on first use. Later calls return the same
+    /// counter.
     pub(super) fn custom_counter(&self, name: &'static str, help: &str) -> IntCounter {
         let mut own = lock(&self.custom);
         own.counters.entry(name).or_insert_with(|| self.counter(name, help)).clone()
     }
 
-    /// A gauge of another module. Requests with the same name get the same gauge.
+    /// Returns the gauge `name` for use by another module, registering it on first use. Later calls return the same
+    /// gauge.
     pub(super) fn custom_gauge(&self, name: &'static str, help: &str) -> Gauge {
         let mut own = lock(&self.custom);
         own.gauges.entry(name).or_insert_with(|| self.gauge(name, help)).clone()
     }
 
-    /// All metrics, sorted by name and labels.
+    /// Collects all metrics, sorted by name and labels.
     pub(super) fn gather(&self) -> Vec<MetricFamily> {
         self.families.gather()
     }
 
-    /// The same in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     pub(super) fn text(&self) -> String {
         text(&self.gather())
     }
@@ -91,7 +94,8 @@ impl Registry {
     }
 }
 
-/// The text for the members of a host. Each sample gets the label `member`, except those of the process, which stand once.
+/// Renders the metrics of all nodes in a process in the Prometheus text format. Each sample gets a `member` label with
+/// its node's id, except for process metrics, which appear only once.
 pub(crate) fn text_of_members(members: impl Iterator<Item = (NodeId, Vec<MetricFamily>)>) -> String {
     let mut all = BTreeMap::<String, MetricFamily>::new();
     for (member, families) in members {
@@ -114,16 +118,16 @@ fn text(families: &[MetricFamily]) -> String {
     text.expect("a string takes all that is written, and families without samples are not gathered")
 }
 
-/// Sets a counter to a total that is counted elsewhere.
+/// Sets a counter to a total that is maintained elsewhere.
 pub(super) fn set_counter(counter: &IntCounter, total: u64) {
     counter.reset();
     counter.inc_by(total);
 }
 
-/// The upper bounds of a histogram, each with the number of events up to it.
+/// Cumulative histogram buckets: each upper bound with the number of observations at or below it.
 pub(crate) type Buckets = Vec<(f64, u64)>;
 
-/// The sum of histograms with these bounds, and with an infinite one.
+/// Sums histograms that all have the given `bounds` into cumulative buckets, including a final `+Inf` bucket.
 pub(super) fn sum_of<'a>(bounds: &[f64], histograms: impl IntoIterator<Item = &'a Histogram>) -> Buckets {
     let mut sum: Buckets = bounds.iter().chain(&[f64::INFINITY]).map(|bound| (*bound, 0)).collect();
     for metric in histograms.into_iter().filter(|it| it.get_sample_count() > 0).map(prometheus::core::Metric::metric) {

@@ -1,11 +1,12 @@
-//! Number, outcome and duration of client requests.
+//! Metrics for the number, outcome and latency of client requests.
 //!
-//! Invariant: a request counts once in the cluster, at the node that the client asked. A request is an operation of a
-//! stream, or a single call with everything that it involves, including other nodes. Requests that another node
-//! forwards for its clients are not counted as requests here. Their streams greet with the map version `u64::MAX`.
+//! Invariant: a request is counted once in the cluster, at the node that the client sent it to. A request is either one
+//! operation on a stream, or a unary call including all the work it causes on other nodes. Requests that another node
+//! forwards on behalf of its clients are not counted as client requests here. Forwarding streams identify themselves
+//! with map version `u64::MAX` in their handshake.
 //!
-//! A request updates one histogram, whose handle exists from the start. *Not counted*: calls that gRPC refuses before
-//! they are decoded, and requests that were unanswered when the node stopped.
+//! Each request updates one histogram, whose handle is created at startup. Calls that gRPC rejects before decoding are
+//! not counted, nor are requests that had no response yet when the node stopped.
 
 use std::time::{Duration, Instant};
 
@@ -15,24 +16,26 @@ use prometheus::{Histogram, IntCounter};
 
 use super::registry::{Buckets, Registry, sum_of};
 
-/// In seconds, from a response out of memory to the longest that a client should wait.
+/// Histogram buckets for request latency in seconds, ranging from a response served from memory to the longest that a
+/// client should wait.
 const BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
-/// The beginning of each refusal by the limits of a user. Their kind is `Overloaded`, which every client knows.
+/// The message prefix that identifies errors caused by per-user limits. Their error kind is just `Overloaded`, because
+/// every client understands that kind.
 const AT_LIMIT: &str = "the user is at its limit";
 
-/// Outcome of a request.
+/// The outcome of a client request, as used in metric labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestOutcome {
-    /// It succeeded.
+    /// The request succeeded.
     Ok,
-    /// The condition of a write did not hold.
+    /// The request was a conditional write whose condition did not hold.
     Conflict,
-    /// It was not executed.
+    /// The request failed and was not executed.
     Refused,
-    /// It may have been executed, or may still be.
+    /// The request failed, but it may have been executed or may still be.
     Unknown,
 }
 
@@ -48,8 +51,8 @@ impl RequestOutcome {
         }
     }
 
-    /// The value of the label. Only writes have conditions, and only requests that change something can have an unknown
-    /// outcome.
+    /// Returns the value of the `outcome` label for a request of `method`. Only conditional writes can report a
+    /// conflict, and only mutating requests can report an unknown outcome.
     fn name(self, method: Method) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -60,14 +63,15 @@ impl RequestOutcome {
     }
 }
 
-/// Metrics of client requests.
+/// Metrics for the number, outcome and latency of client requests.
 pub(crate) struct RequestMetrics {
     received: IntCounter,
     from_nodes: IntCounter,
     limited: IntCounter,
-    /// In the order of [`ErrorKind::ALL`]. Each kind has a counter from the start.
+    /// A failure counter for each error kind, in the order of [`ErrorKind::ALL`]. All are created at startup.
     failed: [IntCounter; ErrorKind::ALL.len()],
-    /// In the order of [`Method::ALL`] and [`RequestOutcome::ALL`]. Entries with the same labels are one histogram.
+    /// Latency histograms, indexed in the order of [`Method::ALL`] and [`RequestOutcome::ALL`]. Entries with the same
+    /// labels share one histogram.
     seconds: [[Histogram; RequestOutcome::ALL.len()]; Method::ALL.len()],
 }
 
@@ -95,13 +99,13 @@ impl RequestMetrics {
         }
     }
 
-    /// Counts requests of a stream, from a client or forwarded by a node.
+    /// Counts `count` received requests, which came either directly from a client or were forwarded by another node.
     pub(crate) fn record_received(&self, count: usize, is_from_node: bool) {
         let counter = if is_from_node { &self.from_nodes } else { &self.received };
         counter.inc_by(count as u64);
     }
 
-    /// Counts a response to a client, with its duration and error.
+    /// Records a response to a client, with its latency and its error, if any.
     pub(crate) fn record_response(&self, method: Method, took: Duration, error: Option<&Error>) {
         self.seconds[method as usize][RequestOutcome::of(error) as usize].observe(took.as_secs_f64());
         if let Some(error) = error {
@@ -114,7 +118,8 @@ impl RequestMetrics {
         }
     }
 
-    /// The times of the operations on keys that were carried out, but for those that are meant to wait.
+    /// Returns the combined latency histogram of the key operations that were executed, excluding methods that wait by
+    /// design.
     pub(super) fn latency_buckets(&self) -> Buckets {
         let is_timed = |method: &Method| {
             method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Snapshot) && !method.is_poll()
@@ -127,12 +132,12 @@ impl RequestMetrics {
         sum_of(&BUCKETS, histograms)
     }
 
-    /// The number of a method's requests that have succeeded.
+    /// Returns the number of successful requests for `method`.
     pub(crate) fn succeeded(&self, method: Method) -> u64 {
         self.seconds[method as usize][RequestOutcome::Ok as usize].get_sample_count()
     }
 
-    /// The number of failures. A condition that does not hold is none, nor is a redirection.
+    /// Returns the total number of failed requests, excluding failed conditions and redirects.
     pub(super) fn failures(&self) -> u64 {
         let is_usual = |kind| matches!(kind, ErrorKind::Conflict | ErrorKind::NotLeader | ErrorKind::StaleEpoch);
         ErrorKind::ALL
@@ -143,21 +148,22 @@ impl RequestMetrics {
             .sum()
     }
 
-    /// Counts a single call that is refused without being executed.
+    /// Counts a unary call that was rejected without being executed, and returns `error` unchanged.
     pub(crate) fn record_refusal(&self, method: Method, error: Error) -> Error {
         self.record_received(1, false);
         self.record_response(method, Duration::ZERO, Some(&error));
         error
     }
 
-    /// Counts a single call of a client.
+    /// Counts a unary client call, and returns a guard that records its latency and outcome.
     pub(crate) fn call(&self, method: Method) -> Call<'_> {
         self.record_received(1, false);
         Call { requests: self, method, started_at: Instant::now(), is_answered: false }
     }
 }
 
-/// A single call that is running. If it is dropped without a response, its client is gone or its deadline has passed.
+/// A guard that measures an in-flight unary call. If it is dropped before the call finishes, because the client
+/// disconnected or the deadline passed, it records a timeout.
 pub(crate) struct Call<'a> {
     requests: &'a RequestMetrics,
     method: Method,
@@ -166,7 +172,7 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Counts the response.
+    /// Records the call's latency and outcome, and returns `result` unchanged.
     pub(crate) fn finish<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         self.is_answered = true;
         self.requests.record_response(self.method, self.started_at.elapsed(), result.as_ref().err());

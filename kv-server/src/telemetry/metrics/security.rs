@@ -1,14 +1,14 @@
-//! Metrics of encryption and access, by port.
+//! Per-port metrics for TLS and access control.
 
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec};
 
 use super::registry::Registry;
 
-/// Counters of how a port's connections begin.
+/// One port's metrics for plaintext connections and failed TLS handshakes.
 pub(crate) struct SocketCounters {
-    /// Connections without TLS.
+    /// Counts the connections that were accepted without TLS.
     pub(crate) plain: IntCounter,
-    /// Those of them that are open.
+    /// Number of currently open connections without TLS.
     pub(crate) plain_open: Gauge,
     pub(crate) handshakes_failed: IntCounter,
 }
@@ -38,7 +38,8 @@ impl SecurityMetrics {
         }
     }
 
-    /// The counters of a port. From now on a scrape shows all of them.
+    /// Returns the connection metrics for `port`, and initializes all of the port's security metrics so that they
+    /// appear in scrapes.
     pub(super) fn sockets(&self, port: &'static str) -> SocketCounters {
         self.denied.with_label_values(&[port]);
         SocketCounters {

@@ -1,14 +1,15 @@
-//! Metrics of snapshots, and of the holds with which they and backups begin.
+//! Metrics for snapshots, and for the brief write pauses (holds) with which snapshots and backups start.
 
 use kv_core::{node::SnapshotStatus, snapshot::Loss};
 use prometheus::{Gauge, Histogram, IntCounterVec};
 
 use super::registry::Registry;
 
-/// In seconds, from a round trip within one machine to the longest hold.
+/// Histogram buckets for write pauses in seconds, ranging from a round trip within one machine to the longest possible
+/// pause.
 const HOLD_BUCKETS: [f64; 13] = [0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0];
 
-/// Those of one node.
+/// A node's metrics for snapshots and for the write pauses with which snapshots and backups start.
 pub(crate) struct SnapshotMetrics {
     open: Gauge,
     pinned_cuts: Gauge,
@@ -45,13 +46,13 @@ impl SnapshotMetrics {
         }
     }
 
-    /// Counts a hold that has ended.
+    /// Records the duration of a completed write pause for a snapshot or a backup.
     pub(crate) fn writes_held(&self, micros: u64, is_for_backup: bool) {
         let holds = if is_for_backup { &self.holds_for_backups } else { &self.holds_for_snapshots };
         holds.observe(micros as f64 / 1e6);
     }
 
-    /// Counts a lost snapshot.
+    /// Counts a snapshot that was lost before it was closed, by reason.
     pub(crate) fn lost(&self, loss: Loss) {
         self.lost.with_label_values(&[loss.name()]).inc();
     }

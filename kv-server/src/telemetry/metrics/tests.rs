@@ -1,4 +1,4 @@
-//! The text of a scrape.
+//! Tests the text that a metrics scrape returns.
 
 use super::*;
 use kv_core::{

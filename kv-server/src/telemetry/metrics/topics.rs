@@ -1,4 +1,4 @@
-//! The gauges of topics, over the partitions that this node leads.
+//! Per-topic gauges, aggregated over the partitions that this node leads.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -7,12 +7,12 @@ use prometheus::GaugeVec;
 use super::registry::Registry;
 use crate::support::locks::lock;
 
-/// Most topics with series of their own: the first by name.
+/// Maximum number of topics that get their own metric series. The first topics in name order are chosen.
 const TOPICS_MAX: usize = 200;
-/// The label of all further ones. No topic has this name.
+/// The `topic` label under which all topics beyond `TOPICS_MAX` are aggregated. No real topic can have this name.
 const OTHERS: &str = "(others)";
 
-/// The figures of a partition, or of several.
+/// The statistics of one topic partition, or their aggregate over several partitions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TopicStats {
     pub(crate) messages: f64,
@@ -55,15 +55,15 @@ const FAMILIES: [Family; 8] = [
     ("kv_topic_backlog_age_seconds", "Age of the oldest waiting or pending message.", |it| it.backlog_seconds),
 ];
 
-/// The figures by the label of their topic.
+/// Topic statistics, keyed by the value of the `topic` metric label.
 #[derive(Default)]
 pub(crate) struct TopicTable(BTreeMap<String, TopicStats>);
 
 impl TopicTable {
-    /// Adds a partition.
+    /// Adds one partition's statistics to the totals of its topic.
     pub(crate) fn add(&mut self, topic: &str, figures: TopicStats) {
         self.0.entry(topic.to_owned()).or_default().add(figures);
-        // `OTHERS` sorts before all names.
+        // `OTHERS` sorts before all topic names, so it is never the entry that is popped.
         if self.0.len() - usize::from(self.0.contains_key(OTHERS)) > TOPICS_MAX
             && let Some((_, last)) = self.0.pop_last()
         {
@@ -76,7 +76,7 @@ impl TopicTable {
     }
 }
 
-/// The gauges. Only a scrape sets them, so that none shows half a table.
+/// The per-topic gauges. They are only updated during a scrape, so that a scrape never sees a partial update.
 pub(crate) struct TopicGauges {
     gauges: [GaugeVec; FAMILIES.len()],
     pending: Mutex<Option<TopicTable>>,
@@ -90,7 +90,7 @@ impl TopicGauges {
         }
     }
 
-    /// Gives the next scrape this table.
+    /// Publishes new topic statistics, to be applied by the next scrape.
     pub(crate) fn publish(&self, table: TopicTable) {
         *lock(&self.pending) = Some(table);
     }

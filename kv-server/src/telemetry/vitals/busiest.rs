@@ -1,7 +1,8 @@
-//! The busiest shards and prefixes, from a sample of the requests.
+//! Finds the busiest shards and key prefixes by sampling requests.
 //!
-//! The first requests of a window all count. Then the gaps grow to 128 on average, and a request stands for its gap. They are
-//! random, so that no rhythm of a client hides a key.
+//! At the start of a window, every request is sampled. The gap between samples then grows to an average of 128
+//! requests, and each sample is weighted by its gap. The gaps are random, so that a periodic access pattern can't hide
+//! a key.
 
 use std::{
     cmp::Reverse,
@@ -15,25 +16,25 @@ use kv_proto::v1;
 
 const WINDOW: Duration = Duration::from_millis(4_900);
 const GAP_MAX: u32 = 256;
-/// Prefixes that are counted. Beyond that the rarer half is forgotten.
+/// Maximum number of key prefixes to track. When the limit is reached, the less frequent half is evicted.
 const PREFIXES_MAX: usize = 512;
 const PREFIX_BYTES_MAX: usize = 32;
-/// So many shards and prefixes are told.
+/// Number of busiest shards, and of busiest prefixes, that are reported.
 const REPORTED_MAX: usize = 10;
 
 #[derive(Default)]
 pub(super) struct HotspotSampler {
     window_start: Option<Instant>,
     samples: u32,
-    /// The requests that were skipped before the next sample.
+    /// Number of requests that are skipped before the next sample.
     gap: u32,
     shards: BTreeMap<ShardId, u64>,
     prefixes: BTreeMap<Vec<u8>, u64>,
-    /// The shards, the prefixes and the rate of the last whole window.
+    /// The busiest shards, the busiest prefixes and the total operations per second in the last complete window.
     last_window: (Vec<v1::Busy>, Vec<v1::Busy>, f64),
 }
 
-/// The first key of an operation, if it is one on single keys.
+/// Returns the first key of a point operation or transaction, or `None` for other operations.
 pub(super) fn key_of(operation: &Operation) -> Option<&[u8]> {
     match operation {
         Operation::Get { key, .. } | Operation::GetTtl { key, .. } => Some(key.as_bytes()),
@@ -44,7 +45,7 @@ pub(super) fn key_of(operation: &Operation) -> Option<&[u8]> {
 }
 
 impl HotspotSampler {
-    /// Counts a request, and returns the next gap.
+    /// Records a sampled request, and returns the number of requests to skip before the next sample.
     pub(super) fn sample(&mut self, shard: ShardId, key: Option<&[u8]>) -> u32 {
         if let Some(key) = key.map(|key| &key[..key.len().min(PREFIX_BYTES_MAX)]) {
             if self.prefixes.len() == PREFIXES_MAX {
@@ -59,7 +60,7 @@ impl HotspotSampler {
         self.gap
     }
 
-    /// Ends the window if its time is up.
+    /// Finishes the current sampling window and starts a new one, if the window has elapsed.
     pub(super) fn roll(&mut self, now: Instant) {
         let lasted = now - *self.window_start.get_or_insert(now);
         if lasted < WINDOW {
@@ -80,7 +81,7 @@ impl HotspotSampler {
     }
 }
 
-/// Empties the counts, and returns so many of the highest.
+/// Clears `counts`, and returns its `most` highest entries in descending order.
 fn take_top<K>(counts: &mut BTreeMap<K, u64>, most: usize) -> impl Iterator<Item = (K, u64)> + use<K> {
     let mut all = Vec::from_iter(std::mem::take(counts));
     all.sort_by_key(|(_, count)| Reverse(*count));

@@ -1,6 +1,6 @@
-//! Counts recent elections, restarts and broken connections, with their causes.
+//! Counts recent elections, restarts and broken connections, along with their causes.
 //!
-//! The cluster hides each of them, so only their frequency shows that something is wrong.
+//! The cluster masks each individual disruption, so only their frequency reveals a problem.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -9,16 +9,18 @@ use kv_proto::v1;
 
 use crate::support::locks::lock;
 
-/// The time for which a disruption counts.
+/// Length of the sliding window in which disruptions are counted, in seconds.
 const WINDOW_SECONDS: u64 = 15 * 60;
-/// The count from which a kind is frequent. A few rolling restarts stay below it. The alert rules have the same number.
+/// Number of disruptions of one kind within the window at which that kind counts as frequent. A few rolling restarts
+/// stay below this threshold. The alert rules use the same value.
 const FREQUENT_COUNT: usize = 4;
-/// Disruptions that are kept of each kind. A further one replaces the oldest.
+/// Maximum number of disruptions retained per kind. Beyond that, the oldest is evicted.
 pub(crate) const KEPT_MAX: usize = 100;
-/// One fault hits many shards or connections. Disruptions of a kind within this time count as one.
+/// Disruptions of the same kind within this many microseconds count as one, because a single fault affects many shards
+/// or connections.
 const SAME_FAULT_MICROS: u64 = 1_500_000;
 
-/// A kind of disruption.
+/// The kind of a disruption: an election, a restart or a broken peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Election,
@@ -27,7 +29,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Its label in the metrics.
+    /// Returns the value of the `kind` metric label for this kind of disruption.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Election => "election",
@@ -37,7 +39,7 @@ impl Kind {
     }
 }
 
-/// The cause of a disruption.
+/// The cause of an election, restart or broken peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     LeaderDisconnected,
@@ -68,7 +70,7 @@ impl Cause {
         }
     }
 
-    /// Its label in the metrics.
+    /// Returns the value of the `cause` metric label for this cause.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::LeaderDisconnected => "disconnected",
@@ -83,18 +85,20 @@ impl Cause {
 
 struct Disruption {
     cause: Cause,
-    /// The cause for people.
+    /// A human-readable description of the cause.
     text: String,
-    /// The time at which it stops counting. Its own time may be before the clock's zero, after a reboot.
+    /// When the disruption drops out of the window. The expiry is stored instead of the event time, which may precede
+    /// the clock's zero point after a reboot.
     expires: Time,
 }
 
-/// The recent disruptions of a node, the oldest first.
+/// A node's recent elections, restarts and broken connections, grouped by kind and ordered oldest first.
 #[derive(Default)]
 pub(crate) struct Disruptions(Mutex<BTreeMap<Kind, Vec<Disruption>>>);
 
 impl Disruptions {
-    /// Counts a disruption that has just happened, unless it belongs to the same fault as the last one.
+    /// Records a disruption that just occurred, unless it is so close to the previous one of its kind that both belong
+    /// to the same fault.
     pub(crate) fn record(&self, cause: Cause, text: String, now: Time) {
         let last_expires = lock(&self.0).get(&cause.kind()).and_then(|kept| kept.last()).map(|last| last.expires);
         if last_expires.is_none_or(|last| expiry(0, now).micros_since(last) >= SAME_FAULT_MICROS) {
@@ -102,7 +106,7 @@ impl Disruptions {
         }
     }
 
-    /// Counts a disruption of this age. It logs a warning when the kind becomes frequent.
+    /// Records a disruption that occurred `age_seconds` ago. Logs a warning when its kind becomes frequent.
     pub(crate) fn record_past(&self, cause: Cause, text: String, age_seconds: u64, now: Time) {
         if age_seconds >= WINDOW_SECONDS {
             return;
@@ -121,12 +125,12 @@ impl Disruptions {
         kept.push(Disruption { cause, text, expires: expiry(age_seconds, now) });
     }
 
-    /// The cause of each disruption that still counts.
+    /// Returns the cause of each disruption that is still within the window.
     pub(crate) fn causes(&self, now: Time) -> Vec<Cause> {
         lock(&self.0).values().flatten().filter(|kept| kept.expires > now).map(|kept| kept.cause).collect()
     }
 
-    /// The count and the most frequent cause of a kind, if it is frequent.
+    /// Returns the count and the most common cause of recent disruptions of `kind`, or `None` if they are not frequent.
     pub(crate) fn instability(&self, kind: Kind, now: Time) -> Option<v1::Instability> {
         let all = lock(&self.0);
         let recent: Vec<_> = all.get(&kind)?.iter().filter(|kept| kept.expires > now).collect();

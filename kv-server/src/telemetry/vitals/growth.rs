@@ -1,21 +1,23 @@
-//! The growth of the cluster's data, as one node can tell it.
+//! Estimates the growth of the cluster's data from a single node.
 //!
-//! Free space swings with merges, and a node's data leap with moves. But the hash spreads keys evenly, so the node's bytes,
-//! divided by its part of the ring, estimate the cluster's whatever it holds.
+//! Free space fluctuates with compactions, and a node's data size jumps when replicas move. But hashing spreads keys
+//! evenly, so the node's bytes divided by its fraction of the hash ring estimate the cluster's total, regardless of
+//! which shards it holds.
 
 use std::{collections::VecDeque, time::Instant};
 
 use kv_core::{node::ShardStatus, shard_map::ShardMap};
 
-/// Samples that are needed, and that are kept: half an hour, and a day.
+/// Minimum number of samples needed for a growth estimate, which is half an hour's worth. Up to a day's worth is kept.
 const SAMPLES_MIN: usize = 30;
 const SAMPLES_MAX: usize = 24 * 60;
 
-/// An estimate for each minute, the oldest first.
+/// Per-minute estimates of the cluster's data size, oldest first, from which its growth rate is computed.
 #[derive(Default)]
 pub(super) struct Growth(VecDeque<(Instant, f64)>);
 
-/// The estimate of one copy of all data; `None` if no replica here is at rest.
+/// Estimates the size in bytes of one copy of all the cluster's data by extrapolating from the local replicas. Returns
+/// `None` if no local replica is live, in the map and not splitting.
 pub(super) fn cluster_bytes(replicas: &[ShardStatus], map: &ShardMap) -> Option<f64> {
     let sized = replicas.iter().filter(|own| own.live && !map.members.is_splitting(own.shard)).filter_map(|own| {
         let arc = map.row(own.shard).filter(|row| row.replicas.iter().any(|place| place.replica == own.replica))?.arc?;
@@ -32,8 +34,9 @@ impl Growth {
         self.0.push_back((now, bytes));
     }
 
-    /// Bytes a day, and the seconds over which they were measured. Each end is the median of five samples, since a shard's
-    /// size lags behind a split.
+    /// Returns the growth in bytes per day and the length of the measurement period in seconds, or `None` if there are
+    /// too few samples. Each endpoint is the median of five samples, because a shard's reported size lags behind a
+    /// split.
     pub(super) fn per_day(&self) -> Option<(f64, u64)> {
         let end = |first: usize| {
             let mut five: Vec<_> = self.0.range(first..first + 5).map(|(_, bytes)| *bytes).collect();

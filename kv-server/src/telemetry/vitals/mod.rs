@@ -1,5 +1,6 @@
-//! The recent past of a node, for the doctor and the page, which have no Prometheus to remember it: rates, the busiest
-//! shards and prefixes, slow operations, disruptions, and the growth of the data. All of it is in memory, and bounded.
+//! A node's recent statistics: request rates, the busiest shards and prefixes, slow operations, disruptions and data
+//! growth. They serve the doctor and the web UI, which can't rely on Prometheus for history. Everything is kept in
+//! memory and is bounded in size.
 
 mod busiest;
 pub(crate) mod disruptions;
@@ -20,10 +21,10 @@ use self::{
 use super::metrics::Metrics;
 use crate::support::{clock, locks::lock};
 
-/// Slow operations that are kept. A further one replaces the oldest.
+/// Maximum number of slow operations retained. Beyond that, the oldest is evicted.
 const SLOW_MAX: usize = 20;
 
-/// The recent past of a node.
+/// A node's recent statistics, for the doctor and the web UI.
 #[derive(Default)]
 pub(crate) struct Vitals {
     pub(crate) disruptions: Disruptions,
@@ -34,20 +35,21 @@ pub(crate) struct Vitals {
 }
 
 impl Vitals {
-    /// Called once a second.
+    /// Samples the request and sync counters, and advances the hotspot sampling window. Called once per second.
     pub(crate) fn record_second(&self, metrics: &Metrics, now: Instant) {
         lock(&self.rates).record(metrics.totals(), now);
         lock(&self.busiest).roll(now);
     }
 
-    /// Called once a minute.
+    /// Samples the sizes of the node's replicas for the data growth estimate. Called once per minute.
     pub(crate) fn record_sizes(&self, replicas: &[ShardStatus], map: &ShardMap, now: Instant) {
         if let Some(bytes) = growth::cluster_bytes(replicas, map) {
             lock(&self.growth).record(bytes, now);
         }
     }
 
-    /// Counts a request, and returns how many to skip before the next one.
+    /// Records a sampled request for hotspot detection, and returns the number of requests to skip before the next
+    /// sample.
     #[cold]
     pub(crate) fn sample(&self, request: &Request) -> u32 {
         lock(&self.busiest).sample(request.shard, busiest::key_of(&request.operation))
@@ -61,7 +63,7 @@ impl Vitals {
         slow.push_back(operation);
     }
 
-    /// The parts of the message that these know.
+    /// Builds a `v1::Vitals` message with the fields that these statistics cover.
     pub(crate) fn to_wire(&self) -> v1::Vitals {
         let mut vitals = v1::Vitals { slow: lock(&self.slow).iter().cloned().collect(), ..v1::Vitals::default() };
         lock(&self.rates).fill(&mut vitals);

@@ -1,4 +1,4 @@
-//! Rates, from the differences between readings of the metrics.
+//! Computes rates from the differences between periodic samples of the metrics.
 
 use std::{collections::VecDeque, time::Instant};
 
@@ -6,11 +6,11 @@ use kv_proto::v1;
 
 use crate::telemetry::metrics::{Buckets, Totals};
 
-/// Seconds over which requests are counted, and syncs.
+/// Length of the window over which request rates are computed, in seconds.
 const REQUEST_SECONDS: usize = 5;
 const SYNC_SECONDS: usize = 60;
 
-/// A reading for each second, the newest first.
+/// Per-second samples of the node's cumulative counters, newest first.
 #[derive(Default)]
 pub(super) struct Rates(VecDeque<(Instant, Totals)>);
 
