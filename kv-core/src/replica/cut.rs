@@ -1,7 +1,7 @@
-//! A leader's part in a cut. `node::snapshots` explains the protocol.
+//! A shard leader's role in a snapshot or backup cut. See `node::snapshots` for the protocol.
 //!
-//! Invariant: safety rests on the checks of [`Replica::release_hold`] and on the proof that follows it, and never on
-//! the length of a hold. So a hold may lapse at any time.
+//! Invariant: safety depends on the checks in [`Replica::release_hold`] and on the leadership confirmation that
+//! follows, never on how long writes are held. A hold may therefore expire at any time.
 
 use super::Replica;
 use crate::{
@@ -20,30 +20,32 @@ use crate::{
     },
 };
 
-/// The cut in which a leader takes part.
+/// A shard leader's state for the snapshot or backup cut that it is taking part in.
 pub(super) struct LeaderCut {
     term: Term,
-    /// The leader's last index when the hold began.
+    /// The cut index, which is the leader's last log index when it started holding back writes.
     index: LogIndex,
-    /// The backup whose mark is at that index.
+    /// For a backup cut, the id of the backup, whose checkpoint mark is at the cut index.
     backup: Option<CutId>,
     is_holding: bool,
-    /// The proof that the release has asked for.
+    /// The leadership confirmation that was requested when the write hold was released.
     confirmation: Option<ConfirmationId>,
-    /// The state at the index, until the node takes it.
+    /// The pinned state at the cut index, stored until the node collects it.
     pin: Option<(PinOrigin, Pin)>,
 }
 
-/// The state from which a pin was made. A replica deletes or replaces its files only after it has lost its state.
+/// Identifies the loaded replica state from which a pin was made. A replica only deletes or replaces its files after
+/// losing that state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PinOrigin {
     replica: ReplicaId,
     load: u64,
 }
 
-/// The steps, in their order.
+/// The steps of a cut, in protocol order.
 impl Replica {
-    /// Describes this replica, if it can take part in a cut for readers, or for this backup.
+    /// Returns this leader's shard, term and arc if it can take part in a cut, or `None` otherwise. `backup` is the
+    /// backup's id, or `None` for a snapshot cut.
     pub(crate) fn ready_for_cut(&self, backup: Option<CutId>) -> Option<ReadyLeader> {
         let state = self.pinnable_state().ok()?;
         let is_ready = self.leads()
@@ -53,14 +55,14 @@ impl Replica {
         is_ready.then(|| ReadyLeader { shard: self.shard(), term: self.term(), arc: state.arc() })
     }
 
-    /// Notes the cut index, and proposes nothing more. False if the replica can't take part.
+    /// Records the cut index and stops proposing writes. Returns `false` if the replica can't take part in the cut.
     pub(crate) fn hold(&mut self, backup: Option<CutId>, cx: &mut Context<'_>) -> bool {
         self.end_cut(cx);
         if self.ready_for_cut(backup).is_none() || (backup.is_some() && !self.append_mark(cx)) {
             return false;
         }
 
-        // The snapshot will contain entries that are not committed yet. A later get must not miss those.
+        // The snapshot will include entries that aren't committed yet, and a later get must not miss them.
         let index = self.consensus.last_index();
         self.requests.make_reads_wait_for(index);
 
@@ -69,7 +71,8 @@ impl Replica {
         true
     }
 
-    /// Whether commands must stay queued. A hold for readers lapses before its queue could make the shard refuse any.
+    /// Returns whether a cut requires commands to stay queued. A hold for snapshot readers is ended early, before its
+    /// queue grows enough to make the shard reject requests.
     #[cold]
     pub(super) fn hold_or_lapse(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
@@ -80,15 +83,15 @@ impl Replica {
         cut.is_holding
     }
 
-    /// Proposes again.
+    /// Ends a cut's write hold, so that the leader resumes proposing.
     pub(crate) fn stop_holding(&mut self) {
         if let Some(cut) = &mut self.cut {
             cut.is_holding = false;
         }
     }
 
-    /// The moment of the cut has passed. Checks that the log has not changed since the hold, and asks for the proof
-    /// that no other replica has led meanwhile.
+    /// Handles the release of a cut, once its point in time has passed. Checks that the log hasn't grown since the hold
+    /// began, and requests confirmation that no other replica became leader in the meantime.
     pub(crate) fn release_hold(&mut self, cx: &mut Context<'_>) -> Result<(), CutRefusal> {
         let cut = self.cut_of_this_term()?;
         if cut.index != self.consensus.last_index() {
@@ -106,7 +109,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Pins the state if it stands at the cut index. Before the release no state can have passed that index.
+    /// Pins the state if it is applied exactly up to the cut index. The state can't have passed that index before the
+    /// hold is released.
     #[cold]
     pub(super) fn pin_if_at_cut(&mut self, cx: &mut Context<'_>) {
         let Some(mut cut) = self.cut.take() else { return };
@@ -117,17 +121,18 @@ impl Replica {
         self.cut = Some(cut);
     }
 
-    /// The pin of the cut, once it is made.
+    /// Takes the cut's pin, or returns `None` if it hasn't been created yet.
     pub(crate) fn take_pin(&mut self) -> Option<(PinOrigin, Pin)> {
         self.cut.as_mut()?.pin.take()
     }
 
-    /// Whether the leadership is proven. The cut index is applied by then, because proofs wait for it as reads do.
+    /// Returns whether leadership is confirmed for the current cut. If so, the cut index is also applied, because
+    /// confirmations wait for it just as reads do.
     pub(crate) fn is_cut_confirmed(&self) -> Result<bool, CutRefusal> {
         Ok(self.cut_of_this_term()?.confirmation.is_some_and(|confirmation| self.is_leadership_confirmed(confirmation)))
     }
 
-    /// Forgets the cut. A backup that still waits for its release fails.
+    /// Discards the current cut. A backup that is still waiting for the cut's release fails.
     pub(crate) fn end_cut(&mut self, cx: &mut Context<'_>) {
         let Some(cut) = self.cut.take() else { return };
         if let Some((_, pin)) = cut.pin {
@@ -145,41 +150,44 @@ impl Replica {
     }
 }
 
-/// Pins and proofs, with or without a cut.
+/// Pins and leadership confirmations, which are used both with and without a cut.
 impl Replica {
-    /// Checks that this replica leads an open shard, which has this position if one is given.
+    /// Checks that this replica leads a shard that is open for requests and, if `position` is given, owns that hash
+    /// ring position.
     pub(crate) fn check_snapshot(&self, position: Option<Position>, cx: &Context<'_>) -> Result<(), Error> {
         check_snapshot(position, &self.consensus, &self.machine, cx)
     }
 
-    /// Has this leader prove by a new round that it still leads.
+    /// Requests a new ReadIndex round to confirm that this replica is still the leader.
     pub(crate) fn request_confirmation(&mut self) -> ConfirmationId {
         self.requests.request_confirmation()
     }
 
-    /// Whether the state is as new as the moment at which this proof was asked for.
+    /// Returns whether the leadership confirmation completed, so that the state is at least as recent as when the
+    /// confirmation was requested.
     pub(crate) fn is_leadership_confirmed(&self, confirmation: ConfirmationId) -> bool {
         self.requests.is_leadership_confirmed(confirmation, &self.machine)
     }
 
-    /// Pins the state as it is; `None` if there is none to show.
+    /// Pins the replica's current state, or returns `None` if it has no readable state.
     pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<(PinOrigin, Pin)> {
         self.pinnable_state().ok()?;
         Some((self.origin(), self.machine.pin(cx)?))
     }
 
-    /// The origin of a pin that is made now.
+    /// Returns the identity of the currently loaded state, which a pin made now would have as its origin.
     pub(crate) fn origin(&self) -> PinOrigin {
         PinOrigin { replica: self.id(), load: self.machine.load_number() }
     }
 
-    /// The state, unless it is one whose pins must not be read.
+    /// Returns the replica's state if pins of it may be read. Fails if the state is missing or disputed, or the shard
+    /// is closed for a restore.
     pub(crate) fn pinnable_state(&self) -> Result<&ShardState, Loss> {
         let state = self.state().filter(|_| !self.machine.is_disputed()).ok_or(Loss::Replica)?;
         if state.header().is_closed() { Err(Loss::Restore) } else { Ok(state) }
     }
 
-    /// Orders the memtables as far as so many bytes of work allow. Later pins copy that order.
+    /// Sorts the memtables for scans, doing at most `budget` bytes of work. Pins created later copy the sorted order.
     pub(crate) fn sort_memtables(&mut self, mut budget: usize) {
         self.machine.sort_memtables(&mut budget);
     }

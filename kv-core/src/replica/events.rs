@@ -1,5 +1,5 @@
-//! A replica's inputs beside requests, ticks and raft's messages: other messages of peers, reports of the checkpoint
-//! thread on its jobs, and what the node tells it to do.
+//! Handles a replica's inputs other than requests, ticks and Raft messages: other peer messages, job results from the
+//! checkpoint thread, and commands from the node.
 
 use super::{
     Replica,
@@ -24,8 +24,8 @@ use crate::{
 };
 
 impl Replica {
-    /// Takes a message about the shard from a node that holds it. The node takes those about rounds and outgoing
-    /// streams itself.
+    /// Handles a non-Raft message about this shard from another node with a replica of it. Messages about ReadIndex
+    /// rounds and outgoing snapshot streams are handled by the node instead.
     pub(crate) fn peer_message(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_>) {
         let Self { consensus, machine, requests, .. } = self;
         let taken = match message {
@@ -55,15 +55,15 @@ impl Replica {
         self.handle_if_failed(taken, cx);
     }
 
-    /// Takes a report of the checkpoint thread on a job for this replica. The node takes those about outgoing streams
-    /// itself.
+    /// Handles the result of a checkpoint thread job for this replica. Results for outgoing snapshot streams are
+    /// handled by the node instead.
     pub(crate) fn checkpoint_event(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         if let CheckpointEvent::Loaded { footer, data_bytes, .. }
         | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
         {
             let header = &footer.header;
-            // After a split the files still hold records of the child. Such a size is given without an arc, so that the
-            // shard is not split again because of it.
+            // After a split, the files still contain the child's records. Report that size without an arc, so that it
+            // doesn't trigger another split.
             let has_leftovers = !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
             self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_leftovers) };
         }
@@ -86,7 +86,7 @@ impl Replica {
         self.handle_if_failed(taken, cx);
     }
 
-    /// Takes a report that finds no fault.
+    /// Handles a checkpoint thread event that doesn't indicate a fault in the replica.
     fn job_done(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         let Self { consensus, machine, .. } = self;
         match event {
@@ -105,8 +105,8 @@ impl Replica {
         }
     }
 
-    /// The state is loaded and proven. Requests whose entry it holds already are answered first; then its checkpoints
-    /// are compared with those of other replicas.
+    /// Activates a state that finished loading and verification. Requests whose entries it already includes are
+    /// answered first, and then its checkpoints are compared with those of the other replicas.
     fn loaded(&mut self, loaded: LoadedState, cx: &mut Context<'_>) -> Result<(), Fault> {
         let Some(loaded) = self.machine.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
         self.requests.state_loaded(loaded.index(), cx);
@@ -115,8 +115,8 @@ impl Replica {
         Ok(())
     }
 
-    /// A checkpoint is synced and was read back. It is reported in any case: a replica whose state was outvoted reports
-    /// that it holds none.
+    /// Handles a checkpoint that was synced and read back, by comparing digests and reporting to the other replicas.
+    /// The report is sent even if this replica's state was outvoted, in which case it lists no checkpoints.
     fn checkpoint_durable(&mut self, footer: &Footer, cx: &mut Context<'_>) {
         if self.machine.checkpoint_durable(footer, &self.consensus) {
             let compared = self.machine.compare(&self.consensus, cx);
@@ -126,12 +126,12 @@ impl Replica {
     }
 }
 
-/// The rounds by which leaders prove that they still lead.
+/// ReadIndex rounds, with which leaders confirm their leadership.
 impl Replica {
-    /// Whether this replica still takes the sender of a round for its leader.
+    /// Returns whether this replica still recognizes the sender of a ReadIndex round as its leader.
     ///
     /// # Errors
-    /// If no honest replica makes this claim.
+    /// Fails if a correct replica would never make this claim.
     pub(crate) fn accepts_leader(
         &self,
         from: NodeId,
@@ -141,16 +141,17 @@ impl Replica {
         validate::accepts_leader(&self.consensus, from, claimed, map)
     }
 
-    /// Promises to help to elect nobody before this time of the node's steady clock. A quiescent replica may stay so.
+    /// Promises not to help elect a new leader before `until` on the node's steady clock, which backs the leader's read
+    /// lease. A quiescent replica doesn't need to be woken for this.
     pub(crate) fn promise(&mut self, until: Time) {
         self.consensus.promise(until);
     }
 
-    /// The replica on another node recognised this one in a round: true if that proves anything that was not proven
-    /// before. Its promise allows a lease of `lease_micros`.
+    /// Records that the replica on node `from` confirmed this leader in ReadIndex round `number`, with a promise that
+    /// allows a lease of `lease_micros`. Returns whether that confirms anything new.
     ///
     /// # Errors
-    /// If no honest node says so.
+    /// Fails if a correct node would never send this acknowledgement.
     pub(crate) fn record_round_ack(
         &mut self,
         from: NodeId,
@@ -163,94 +164,97 @@ impl Replica {
 
 /// Leadership.
 impl Replica {
-    /// The preferred leader of a new shard campaigns at once.
+    /// Makes the preferred leader of a new shard campaign immediately.
     pub(crate) fn campaign_first(&mut self, steady: Time) {
         self.consensus.campaign_first(steady);
     }
 
-    /// The node of this replica's leader is lost.
+    /// Handles the loss of the node that hosts this replica's leader, which may start an early election.
     pub(crate) fn lose_leader(&mut self, cx: &Context<'_>) {
         if !self.machine.is_quarantined() {
             self.consensus.lose_leader(self.machine.state().is_some(), cx);
         }
     }
 
-    /// The node is about to stop: the replica hands its leadership over, and takes none.
+    /// Prepares for the node shutting down. The replica transfers leadership away, and no longer accepts it.
     pub(crate) fn prepare_to_stop(&mut self) {
-        // An expiry without keys writes only the shard's time to the log.
+        // An `Expire` command without keys only records the shard's time in the log.
         if expiry::must_log_time_before_stop(&self.consensus, &self.machine) {
             self.requests.queue_expiry(Command::Expire(Vec::new()));
         }
         self.consensus.prepare_to_stop();
     }
 
-    /// A message to another replica did not arrive.
+    /// Reports to Raft that a message to replica `to` couldn't be delivered.
     pub(crate) fn report_unreachable(&mut self, to: ReplicaId) {
         self.consensus.report_unreachable(to);
     }
 
-    /// The node's clock went back by so much.
+    /// Notifies the replica that the node's clock jumped backwards by `micros` microseconds.
     pub(crate) fn clock_went_back(&mut self, micros: u64) {
         self.requests.clock_went_back(micros);
     }
 }
 
-/// Loads, checkpoints and consistency checks.
+/// State loading, checkpoints and consistency checks.
 impl Replica {
-    /// Damages the state without an entry in the log, for the simulator.
+    /// Corrupts the state without going through the Raft log. Only for fault injection in the simulator.
     pub(crate) fn corrupt_state(&mut self, random: u64) -> bool {
         self.machine.corrupt(random)
     }
 
-    /// Forgets the oldest changes that are kept for watches, down to so many bytes.
+    /// Evicts the oldest changes from the watch history until it uses at most `bytes_max` bytes.
     pub(crate) fn trim_history_to(&mut self, bytes_max: usize) {
         self.machine.history.trim_to(bytes_max, self.requests.was_watched());
     }
 
-    /// Has the state loaded and proven.
+    /// Starts loading and verifying the replica's state from its checkpoints.
     pub(crate) fn load(&mut self, cx: &mut Context<'_>) {
         self.machine.load(&self.consensus, cx);
     }
 
-    /// Another replica, or the log on disk, needs a newer checkpoint.
+    /// Requests a new checkpoint, for example because another replica needs one or to free WAL space.
     pub(crate) fn request_checkpoint(&mut self) {
         self.machine.request_checkpoint();
     }
 
-    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs.
+    /// Truncates the Raft log up to the confirmed checkpoint, except for entries that a snapshot receiver still needs.
     pub(crate) fn unpin_log(&mut self, cx: &mut Context<'_>) {
         self.machine.unpin_log(&mut self.consensus, cx);
     }
 
-    /// The node holds too much log: this replica gives up all that it can spare.
+    /// Truncates the Raft log as far as possible, even entries that a snapshot receiver needs, because the node retains
+    /// too much log.
     pub(crate) fn force_truncate_log(&mut self, cx: &mut Context<'_>) {
         self.machine.force_truncate_log(&mut self.consensus, cx);
     }
 }
 
-/// Snapshots that are sent to other replicas and received from them.
+/// Sending Raft snapshots to other replicas, and receiving them.
 impl Replica {
-    /// The bytes that were appended to the log since the replica was opened. A snapshot has to outrun them.
+    /// Returns the total bytes appended to the Raft log since the replica was opened. A snapshot transfer has to
+    /// outpace this growth.
     pub(crate) fn appended_bytes(&self) -> u64 {
         self.consensus.log().appended_bytes()
     }
 
-    /// Keeps the log above an index for a replica that is being sent a snapshot.
+    /// Retains the log entries after `index` for up to `ticks` ticks, for a replica that is being sent a snapshot.
     pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         self.machine.retained.keep_log_for(replica, index, ticks);
     }
 
-    /// Keeps the files up to a checkpoint as they are, since a replica was sent them.
+    /// Protects the checkpoint files up to `index` from compaction, because they were sent to replica `to`.
     pub(crate) fn retain_files_for(&mut self, to: ReplicaId, index: LogIndex, cx: &mut Context<'_>) {
         self.machine.retained.keep_files_for(to, index, cx.settings.stream_ticks_max);
         self.machine.retained.pin(&self.consensus, cx);
     }
 
-    /// A snapshot that raft wanted sent has arrived, or has not.
+    /// Handles the success or failure of a snapshot transfer that Raft requested.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
         if !self.machine.is_quarantined() {
             if !is_complete {
-                // The next snapshot will be of the newest checkpoint, and needs no log from behind this one.
+                // The next snapshot will use the newest checkpoint, so the log retained for this one is no longer
+                // needed.
                 self.machine.retained.release_log(to);
             }
             self.consensus.snapshot_sent(to, is_complete);

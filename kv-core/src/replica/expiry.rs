@@ -1,10 +1,11 @@
-//! The leader's part in expiry: at each tick it proposes the keys that are due.
+//! The leader's role in key expiry: on every tick, it proposes deleting the keys whose TTL has run out.
 //!
-//! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
-//! first. A full expiry is followed by the next as soon as it is applied, unless the node refuses deletes.
+//! Only one expiry batch is in flight at a time, and client requests never delay it. If more keys are due than fit in a
+//! batch, the rest expire late, oldest first. A full batch is followed by the next as soon as it is applied, unless the
+//! node is rejecting deletes.
 //!
-//! A delayed message is written a second time when it is due. So it waits while the leader, or a majority of the
-//! replicas, has no room for it.
+//! A delayed topic message is written a second time when it becomes due. It therefore waits while the leader, or a
+//! quorum of the replicas, has no space for it.
 
 use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
@@ -20,27 +21,28 @@ use crate::{
     },
 };
 
-/// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry may append them all.
+/// Maximum total size in bytes of the delayed messages in one expiry batch. The batch ends with the timer that reaches
+/// this limit, because a single log entry may append all of those messages.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The expiries of all shards together append at most this share of the bound on memtables.
+/// Maximum percentage of the node's memtable budget that the expiry batches of all shards together may append.
 const APPENDED_TABLES_PERCENT: u64 = 25;
 
-/// The search for due keys, from one expiry to the next.
+/// The state of a leader's search for expired keys, kept between expiry batches.
 #[derive(Default)]
 pub(super) struct ExpirySearch {
     pub(super) is_fetching: bool,
     misses: u8,
-    /// Whether the last expiry was full, so that the next search does not wait for a tick.
+    /// Whether the last expiry batch was full, so that the next search shouldn't wait for a tick.
     pub(super) is_urgent: bool,
-    /// The rows of the last expiry.
+    /// The expiry time and key of each item in the last expiry batch.
     last_rows: Vec<(LogTime, Key)>,
 }
 
-/// Queues the expiry of the keys that are due, if this replica is the one to decide that.
+/// Queues commands to expire the keys that are due, if this replica is the leader responsible for that.
 ///
 /// # Errors
-/// If the key index fails.
+/// Fails if the key index can't be read.
 pub(super) fn queue_due(
     search: &mut ExpirySearch,
     requests: &mut Requests,
@@ -48,7 +50,7 @@ pub(super) fn queue_due(
     machine: &mut Machine,
     cx: &mut Context<'_>,
 ) -> Result<(), StoreError> {
-    // One expiry at a time: until it is applied, a search would find the same keys again.
+    // Allow only one batch at a time. Until it is applied, another search would find the same keys.
     if search.is_fetching || requests.is_expiring() {
         return Ok(());
     }
@@ -57,7 +59,7 @@ pub(super) fn queue_due(
     let keeps_time = keeps_time(consensus, machine);
     let mut due = DueKeys::default();
 
-    // A restore pauses expiry, but the time is still noted below.
+    // A restore pauses expiry, but the shard's time is still recorded below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
         let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_shard_wait();
         let bytes_max = appended_bytes_max(consensus, cx);
@@ -80,20 +82,20 @@ pub(super) fn queue_due(
         voting_nodes(consensus).for_each(|node| cx.health.space.take(node, due.appended_bytes));
     }
 
-    // A row that the last expiry has left in place may have met a lock that no search has seen.
+    // A key that the last batch failed to expire may have been blocked by a lock that no search observed.
     let repeated = due.rows.iter().take_while(|row| Some(*row) <= search.last_rows.last());
     due.locked.extend(repeated.filter(|row| search.last_rows.binary_search(row).is_ok()).cloned());
     requests.reserve_overdue(&due, now);
 
-    // An expiry that leaves all its rows in place must not be repeated without a pause.
+    // If a batch expired none of its keys, don't retry it without a delay.
     search.is_urgent = due.is_full && due.rows != search.last_rows;
 
-    // An entry is applied at once and reads the value of each key, so a large expiry becomes several.
+    // Each entry is applied in one step and reads every key's value, so split a large batch into several commands.
     for keys in due.rows.chunks(EXPIRY_KEYS_MAX) {
         requests.queue_expiry(Command::Expire(keys.to_vec()));
     }
 
-    // An expiry without keys only notes the time.
+    // An `Expire` command without keys only records the shard's time.
     if due.rows.is_empty() && keeps_time && state.is_time_record_due(now) {
         requests.queue_expiry(Command::Expire(Vec::new()));
     }
@@ -101,8 +103,8 @@ pub(super) fn queue_due(
     Ok(())
 }
 
-/// The bytes of delayed messages at which an expiry ends. All shards of the node may have one under way, also those
-/// that other nodes lead. So each gets an equal part of the room.
+/// Returns the limit in bytes on the delayed messages in one expiry batch. Every shard on the node may have a batch in
+/// flight, including shards led by other nodes, so each gets an equal share of the available space.
 fn appended_bytes_max(consensus: &Consensus, cx: &Context<'_>) -> u64 {
     let peers = &cx.health.space;
     let has_space = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
@@ -120,13 +122,14 @@ fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
     consensus.configuration().all_voters().filter_map(|replica| consensus.node_of(replica))
 }
 
-/// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it
-/// notes the time for its own next start.
+/// Returns whether the replica must record the shard's time in its log before the node shuts down. A sole voter does no
+/// leadership transfer, which normally records the time, so it saves the time for its own restart.
 pub(super) fn must_log_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
     keeps_time(consensus, machine) && consensus.configuration().all_voters().count() == 1
 }
 
-/// Whether the replica leads a shard whose keys have deadlines, and knows all that it can about the shard's time.
+/// Returns whether this replica is responsible for advancing the shard's time: it leads a shard that has keys with
+/// TTLs, and its estimate of that time is as up to date as possible.
 pub(super) fn keeps_time(consensus: &Consensus, machine: &Machine) -> bool {
     let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == consensus.term();
     machine.state().is_some_and(is_current)

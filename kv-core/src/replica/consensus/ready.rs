@@ -1,63 +1,68 @@
-//! How raft's output reaches the disk and the network: what may leave before the sync, and what only after it.
+//! Writes Raft's output to the disk and the network, and determines which messages may be sent before the fsync and
+//! which only after it.
 //!
 //! # Readies
 //!
-//! raft-rs does no IO. After ticks, messages and proposals it offers a *Ready*: entries to append, a new hard state
-//! (term, vote, commit index), a snapshot to install, messages to send, and committed entries to apply. Raft is safe
-//! only if a replica never tells another what a crash could make it forget. So the order of these effects matters.
+//! raft-rs does no IO. After ticks, messages and proposals, it produces a *Ready*: entries to append, a new hard state
+//! (term, vote and commit index), a snapshot to install, messages to send, and committed entries to apply. Raft is only
+//! safe if a replica never reports something to another replica that it could lose in a crash, so the order of these
+//! effects matters.
 //!
-//! A turn can't wait for the disk, and all shards of a node share one sync. So a Ready is handled in two halves, which
-//! are turns apart. In between it is a [`PendingReady`], and raft goes on: further Readies may follow before the first lands.
+//! An event loop turn can't block on the disk, and all shards of a node share one fsync. Each Ready is therefore
+//! handled in two phases, in different turns. In between, it is stored as a [`PendingReady`] while Raft keeps running,
+//! so more Readies may follow before the first is synced.
 //!
 //! ```text
 //!  take_ready (turn n)                                          release (a later turn)
 //!  -------------------                                          ----------------------
 //!  a leader's messages ------------------------> network
-//!  answers to heartbeats ----------------------> network
-//!  committed entries --> handed_out --> machine
+//!  heartbeat responses ------------------------> network
+//!  committed entries --> applicable_index --> state machine
 //!  snapshot, entries, hard state --> block b --> write, sync --> Input::Synced(b)
 //!                                                                     |
-//!  all other messages --> flights: [ b-1 ][ no block ][ b ] ----------+--> network
+//!  all other messages --> pending: [ b-1 ][ no block ][ b ] ----------+--> network
 //!                                   oldest first                      +--> raft: "persisted"
 //! ```
 //!
-//! # What waits for the sync
+//! # What waits for the fsync
 //!
-//! - **A vote.** A voter that forgot it in a crash could vote again, and two replicas would lead in one term. A
-//!   candidate's requests wait as well, since it has voted for itself.
-//! - **An acknowledgement of entries.** The leader counts it towards a majority. If the follower then lost the entries,
-//!   a later leader might lack a committed write.
-//! - **The word to raft that entries are persisted.** A leader counts itself towards the majority only then. And raft
-//!   hands out only entries that are committed *and* persisted here, so a state never gets ahead of its own log.
+//! - **Votes.** A voter that lost its vote in a crash could vote again, and two replicas could become leader in the
+//!   same term. A candidate's vote requests also wait, since it voted for itself.
+//! - **Acknowledgements of entries.** The leader counts them towards a quorum. If the follower then lost the entries, a
+//!   later leader could be missing a committed write.
+//! - **Notifying Raft that entries are persisted.** Only then does a leader count itself towards the quorum. Raft also
+//!   only returns entries that are both committed *and* persisted locally, so the state never gets ahead of its own
+//!   log.
 //!
-//! # What does not wait
+//! # What doesn't wait
 //!
-//! - **A leader's messages** (Raft thesis 10.2.1). An append claims nothing about the leader's disk. If the leader
-//!   crashes before its sync, the followers hold entries that it has lost, and Raft treats them like any uncommitted
-//!   entries of an old term. So leader and followers sync at the same time, and a write costs one sync's latency
-//!   instead of two.
-//! - **The answer to a heartbeat**, and that to a round of reads ([`crate::turn::rounds`]). They grant nothing, and a
-//!   slow disk must not look like a dead follower.
-//! - **A new commit index.** A replica that forgets it learns it again. It starts no block, and goes with the next one.
-//!   Only that of the end of a joint configuration starts one. Replicas that all forgot it would need a majority of the
-//!   old voters again, and could never elect the leader that would tell them.
+//! - **A leader's messages** (Raft thesis, section 10.2.1). An append makes no claim about the leader's disk. If the
+//!   leader crashes before its fsync, the followers have entries that it lost, and Raft treats those like any other
+//!   uncommitted entries from an old term. The leader and its followers therefore sync in parallel, and a write costs
+//!   the latency of one fsync instead of two.
+//! - **Heartbeat responses** and responses to ReadIndex rounds ([`crate::turn::rounds`]). They promise nothing about
+//!   the disk, and a slow disk must not look like a dead follower.
+//! - **A new commit index.** A replica that loses it simply learns it again, so it is written with the next WAL block
+//!   instead of starting one. The exception is the commit of the entry that leaves a joint configuration. If all
+//!   replicas lost that, they would need a quorum of the old voters again, and might never elect a leader that could
+//!   correct them.
 //!
-//! One exception: a leader says nothing before its *term* is synced. Usually its vote was synced before it requested
-//! others. But a single voter elects itself at once. It might forget that in a crash, lead again in the same term, and
-//! give its learners other entries under the same index and term.
+//! There is one exception: a leader sends nothing until its *term* is synced. Normally its own vote is synced before it
+//! requests other votes. A sole voter, however, elects itself immediately. It could lose that election in a crash,
+//! become leader again in the same term, and send its learners different entries with the same index and term.
 //!
-//! # Flights land in order
+//! # Readies complete in order
 //!
-//! A Ready without records still queues behind those before it. Its acknowledgement of a resent append, for example,
-//! may speak of entries that an earlier Ready is still writing. So the messages of Ready n leave, and raft hears that n
-//! is persisted, only when the blocks of all Readies up to n are synced.
+//! A Ready without WAL records still queues behind earlier Readies. For example, its acknowledgement of a resent append
+//! may cover entries that an earlier Ready is still writing. The messages of Ready n are therefore only sent, and Raft
+//! is only notified that n is persisted, once the blocks of all Readies up to n are synced.
 //!
 //! # Snapshots
 //!
-//! raft sees a snapshot only after its files have arrived and were verified ([`Consensus::step_snapshot`]). If raft
-//! accepts it, the next Ready brings it, and an *install* record goes into the block. Only once that record is synced
-//! do the files replace the replica's own. So a crash leaves either the old log with the old files, or a log that tells
-//! the next start to finish the switch.
+//! A snapshot is only passed to Raft after its files have been received and verified ([`Consensus::step_snapshot`]). If
+//! Raft accepts it, the next Ready contains it, and an *install* record is added to the WAL block. The received files
+//! only replace the replica's own once that record is synced. A crash therefore leaves either the old log with the old
+//! files, or a log that makes the next startup finish the switch.
 
 use std::collections::VecDeque;
 
@@ -84,27 +89,27 @@ use crate::{
     },
 };
 
-/// A Ready on its way to the disk.
+/// A raft-rs `Ready` that is waiting for its WAL records, or those of earlier Readies, to be synced.
 #[derive(Debug)]
 struct PendingReady {
-    /// raft's number of the Ready.
+    /// The sequence number that raft-rs assigned to the `Ready`.
     ready: u64,
-    /// The block that holds the last of its records; `None` if it has none.
+    /// The WAL block that contains the last of the `Ready`'s records, or `None` if it has no records.
     batch: Option<BatchNumber>,
-    /// Messages that leave once it is synced.
+    /// Messages to send once the `Ready` is synced.
     messages: Vec<RaftMessage>,
-    /// The index of a snapshot that it brought.
+    /// The log index of the snapshot in the `Ready`, if it has one.
     snapshot: Option<LogIndex>,
-    /// The term of the hard state among its records.
+    /// The term of the hard state that the `Ready` writes to the WAL, if it writes one.
     term: Option<Term>,
 }
 
-/// The Readies whose records are not known to be synced.
+/// The queue of raft-rs Readies whose WAL records aren't known to be synced yet.
 #[derive(Debug)]
 pub(super) struct PendingReadies {
-    /// Oldest first.
+    /// The pending Readies, oldest first.
     queue: VecDeque<PendingReady>,
-    /// The highest term that is known to be on the disk.
+    /// The highest term that is known to be synced to disk.
     synced_term: Term,
 }
 
@@ -126,9 +131,9 @@ impl PendingReadies {
         self.queue.push_back(pending);
     }
 
-    /// Takes the oldest flight, if it needs no block above `synced`.
+    /// Removes and returns the oldest pending `Ready`, unless it is waiting for a WAL block later than `synced`.
     fn pop_synced(&mut self, synced: Option<BatchNumber>) -> Option<PendingReady> {
-        // Votes and acknowledgements leave only after their block is synced. `None` sorts first.
+        // Votes and acknowledgements may only be sent after their block is synced. `None` sorts before any block.
         if self.queue.front()?.batch > synced {
             return None;
         }
@@ -138,20 +143,21 @@ impl PendingReadies {
     }
 }
 
-/// A snapshot whose files are staged and which raft was given.
+/// A received snapshot whose files are staged and which has been passed to Raft.
 #[derive(Debug)]
 pub(super) struct SteppedSnapshot {
     install: Install,
-    /// The level that a build needs to read the state in it.
+    /// The feature level that a build must support to read the snapshot's state.
     level: Level,
-    /// A Ready has brought it: the block with the install is on its way to the disk.
+    /// Whether Raft returned the snapshot in a `Ready`, which means that its install record is being written to the
+    /// WAL.
     is_taken: bool,
 }
 
-/// A Ready whose records are synced, and all before it.
+/// Describes a `Ready` whose WAL records are synced, along with those of all earlier Readies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PersistedReady {
-    /// It brought a snapshot: the staged files may take the place of the replica's own.
+    /// Whether the `Ready` contained a snapshot, in which case the staged files may now replace the replica's own.
     pub(crate) is_install: bool,
 }
 
@@ -160,25 +166,27 @@ impl Consensus {
         !self.is_out_of_service && self.raft.has_ready()
     }
 
-    /// Whether Readies wait for the log.
+    /// Returns whether any Readies are waiting for the WAL to be synced.
     pub(crate) fn waits_for_log(&self) -> bool {
         !self.pending_readies.queue.is_empty()
     }
 
-    /// Whether the replica's term is on its disk, so that a leader may speak.
+    /// Returns whether the replica's current term is synced to disk, which a leader needs before it sends messages.
     pub(super) fn is_term_synced(&self) -> bool {
         self.pending_readies.synced_term >= self.term()
     }
 
-    /// The first half of a Ready: sends what may leave at once, and puts its records into a block. Returns the snapshot
-    /// that took the place of the log, if it brought one.
+    /// Runs the first phase of a `Ready`: sends the messages that needn't wait for an fsync, and adds its records to a
+    /// WAL block. Returns the snapshot that replaced the Raft log, if the `Ready` contained one.
     ///
-    /// Messages with snapshots for other replicas are added to `snapshots` instead of being sent: their files go first.
+    /// Snapshot messages for other replicas are appended to `snapshots` instead of being sent, because their files must
+    /// be transferred first.
     pub(crate) fn take_ready(&mut self, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) -> Option<Install> {
         let mut ready = self.raft.ready();
         let mut held = Vec::new();
 
-        // Only a leader's Ready has messages of this kind. They leave before the block, so that all disks work at once.
+        // Only a leader's `Ready` has such messages. They are sent before the block is written, so that all replicas
+        // sync in parallel.
         let is_term_synced = self.is_term_synced();
         for message in ready.take_messages() {
             let Some(message) = self.convert_message(message) else { continue };
@@ -190,18 +198,18 @@ impl Consensus {
             }
         }
 
-        // The flight remembers the term that these records write. When it lands, a leader of that term may speak.
+        // Remember the term that these records write. Once they are synced, a leader of that term may send messages.
         let (records, install) = self.records_of(&mut ready);
         let term = records.iter().rev().find_map(|record| match record {
             Record::HardState { hard_state, .. } => Some(hard_state.term),
             _ => None,
         });
         if let Some(snapshot) = self.snapshot.as_ref().filter(|_| install.is_some()) {
-            // An older build must refuse this log, since it could not read the state that the install brings.
+            // An older build must refuse to open this WAL, because it couldn't read the installed state.
             cx.outbox.batcher.need_level(snapshot.level);
         }
 
-        // raft must know a new configuration before it hears below that the entry is applied.
+        // Raft must get a new configuration before it is notified below that the entry was applied.
         self.apply_conf_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         if let Some(index) = committed {
@@ -210,7 +218,7 @@ impl Consensus {
             self.applicable_index = index;
         }
 
-        // A vote or an acknowledgement promises what is on the disk. The answer to a heartbeat promises nothing.
+        // A vote or an acknowledgement makes a promise about what is on disk. A heartbeat response doesn't.
         let may_overtake = |message: &RaftMessage| message.kind == RaftMessageKind::HeartbeatResponse;
         for message in ready.take_persisted_messages() {
             match self.convert_message(message) {
@@ -219,26 +227,27 @@ impl Consensus {
             }
         }
 
-        // A Ready without records becomes a flight too, because its messages may depend on the blocks of earlier ones.
+        // Queue a `Ready` even if it has no records, because its messages may depend on the blocks of earlier Readies.
         let batch = if records.is_empty() { None } else { Some(cx.outbox.batcher.push(records)) };
         let snapshot = install.as_ref().map(|install| install.index);
         self.pending_readies.push(PendingReady { ready: ready.number(), batch, messages: held, snapshot, term });
-        // raft now reads the entries from the log in memory, but does not count them as persisted.
+        // From here on, Raft reads the entries from the in-memory log, but doesn't consider them persisted.
         self.raft.advance_append_async(ready);
-        // To raft, "applied" means handed out: the machine follows at its own pace.
+        // Entries are reported to Raft as applied as soon as they are applicable. The state machine follows at its own
+        // pace.
         if let Some(index) = committed {
             self.raft.advance_apply_to(index.0);
         }
         install
     }
 
-    /// Puts the Ready's entries into the log in memory, and gives the records for the log on disk. A hard state that
-    /// needs no sync is kept for the next block.
+    /// Appends the `Ready`'s entries to the in-memory Raft log, and returns the WAL records to write and any snapshot
+    /// to install. A hard state that needs no fsync is deferred to the next WAL block.
     fn records_of(&mut self, ready: &mut Ready) -> (Vec<Record>, Option<Install>) {
         let shard = self.shard;
         let mut records = Vec::new();
 
-        // The install is the first record, since it replaces the log and the Ready's entries go on from it.
+        // The install record goes first, because it replaces the log and the `Ready`'s entries follow on from it.
         let install = (!ready.snapshot().is_empty()).then(|| self.install_of(ready));
         records.extend(install.clone().map(|install| Record::Install { shard, install }));
 
@@ -248,8 +257,8 @@ impl Consensus {
             self.unwritten = Some(hard_state);
         }
 
-        // raft asks for no sync if only the commit index has changed. But if all replicas forgot that a joint
-        // configuration has ended, they would need a majority of the old voters again, and those may be gone.
+        // Raft doesn't require an fsync if only the commit index changed. However, if all replicas lost the fact that a
+        // joint configuration ended, they would need a quorum of the old voters again, and those may be gone.
         let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
         assert!(
@@ -260,7 +269,8 @@ impl Consensus {
         self.raft.mut_store().append(entries);
 
         if must_sync && let Some(hard_state) = self.unwritten.take() {
-            // Behind the entries: a commit index must never be on disk before what it commits.
+            // Write the hard state after the entries, so that a commit index never reaches the disk before the entries
+            // it covers.
             assert!(hard_state.commit <= self.log().last(), "the log holds what its commit index commits");
             records.push(Record::HardState { shard, hard_state });
         }
@@ -268,7 +278,7 @@ impl Consensus {
         (records, install)
     }
 
-    /// Whether a Ready hands out the end of a joint configuration.
+    /// Returns whether the `Ready`'s committed entries include one that leaves a joint configuration.
     fn leaves_joint(ready: &Ready) -> bool {
         let changes = ready.committed_entries().iter().filter(|entry| entry.entry_type != EntryType::EntryNormal);
         changes
@@ -277,7 +287,7 @@ impl Consensus {
             .any(|change| change.step == ConfigurationStep::Leave)
     }
 
-    /// The snapshot that raft accepted takes the place of the log in memory.
+    /// Replaces the in-memory Raft log with the snapshot that Raft accepted, and returns its install record.
     fn install_of(&mut self, ready: &Ready) -> Install {
         let snapshot = self.snapshot.as_mut().expect("raft takes only the snapshot that was stepped from staging");
         let index = LogIndex(ready.snapshot().get_metadata().index);
@@ -295,10 +305,11 @@ impl Consensus {
         install
     }
 
-    /// The second half of the oldest Ready, if its block is synced: its messages leave, and raft hears that it is
-    /// persisted. `None` if it has to wait, or there is none.
+    /// Runs the second phase of the oldest pending `Ready` if its WAL block is synced: sends its messages and notifies
+    /// Raft that it is persisted. Returns `None` if there is no such `Ready` or it must keep waiting.
     ///
-    /// `synced` is the block that the log has just reported. With `None` only Readies without a block are released.
+    /// `synced` is the block that the WAL just reported as synced. If it is `None`, only Readies without a block are
+    /// released.
     pub(crate) fn release(
         &mut self,
         synced: Option<BatchNumber>,
@@ -309,30 +320,30 @@ impl Consensus {
         for message in pending.messages {
             self.send(message, cx, snapshots);
         }
-        // At a leader this may complete a majority. The next Ready then hands the entries out.
+        // On a leader this may complete a quorum, in which case the next `Ready` returns the newly committed entries.
         self.raft.on_persist_ready(pending.ready);
         if let Some(index) = pending.snapshot {
             debug_assert!(self.awaits_install(), "a snapshot is remembered until its install is synced");
-            // Not earlier: raft accepts no applied index above the persisted one.
+            // This can't be done earlier, because Raft rejects an applied index above the persisted index.
             self.raft.advance_apply_to(index.0);
             self.snapshot = None;
         }
         Some(PersistedReady { is_install: pending.snapshot.is_some() })
     }
 
-    /// Sends raft's messages if they are heartbeats or answers to them, and raft has nothing else ready. False if a
-    /// Ready must be taken.
+    /// Sends Raft's pending messages directly if they are all heartbeats or heartbeat responses, and Raft has no other
+    /// output. Returns `false` if a full `Ready` must be processed instead.
     ///
-    /// This saves the cost of a Ready for the most frequent messages. Neither kind brings a record, and both may leave
-    /// before a sync.
+    /// This fast path avoids the cost of a `Ready` for the most frequent messages. Neither kind needs a WAL record, and
+    /// both may be sent before an fsync.
     pub(crate) fn send_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
         let kind = match self.raft.raft.state {
             StateRole::Leader => MessageType::MsgHeartbeat,
             _ => MessageType::MsgHeartbeatResponse,
         };
 
-        // A leader whose term is not synced must hold its messages back, and a new role must be reported. Only the full
-        // pass does either.
+        // A leader whose term isn't synced must hold back its messages, and a role change must be reported. Only the
+        // full processing pass handles those cases.
         if !self.is_term_synced()
             || !self.is_role_reported()
             || self.raft.raft.msgs.iter().any(|message| message.msg_type != kind)
@@ -340,7 +351,7 @@ impl Consensus {
             return false;
         }
 
-        // raft's messages alone make a Ready, so they are taken out to see whether raft has anything else.
+        // Pending messages alone make `has_ready` true, so take them out to check whether Raft has any other output.
         let mut messages = std::mem::take(&mut self.raft.raft.msgs);
         if self.raft.has_ready() {
             self.raft.raft.msgs = messages;
@@ -354,7 +365,7 @@ impl Consensus {
                 cx.send(to, PeerMessage::Raft { shard: self.shard, message });
             }
         }
-        // raft gets the empty vector back, so that the next heartbeats need no allocation.
+        // Give the empty vector back to Raft, so that the next heartbeats don't need an allocation.
         self.raft.raft.msgs = messages;
         true
     }
@@ -372,7 +383,8 @@ impl Consensus {
             "a term is synced before a replica votes, acknowledges or leads in it"
         );
         if message.kind == RaftMessageKind::Snapshot {
-            // raft's message has only the snapshot's index and term. The node sends it with an offer of the files.
+            // Raft's message only has the snapshot's index and term. The node sends it together with an offer of the
+            // files.
             snapshots.push(message);
         } else if let Some(to) = self.place_of(message.to, cx.map) {
             self.keep_append_order(&mut message, cx.steady);
@@ -380,17 +392,18 @@ impl Consensus {
         }
     }
 
-    /// A message of raft's in our type. One with a snapshot carries the configuration at the newest checkpoint.
+    /// Converts an outgoing raft-rs message to a `RaftMessage`. A snapshot message gets the group configuration of the
+    /// newest confirmed checkpoint.
     pub(super) fn convert_message(&self, message: raft::eraftpb::Message) -> Option<RaftMessage> {
         message_from_raft(message, self.raft.store().checkpoint())
     }
 }
 
-/// Snapshots that this replica receives.
+/// Receiving Raft snapshots.
 impl Consensus {
-    /// Gives raft a snapshot whose files are staged here.
+    /// Passes a snapshot to Raft once its files are staged locally.
     ///
-    /// `level` is that of the state in it.
+    /// `level` is the feature level of the snapshot's state.
     pub(crate) fn step_snapshot(&mut self, message: &RaftMessage, staging: StagingId, digest: Digest, level: Level) {
         assert!(!self.is_installing(), "a replica installs one snapshot at a time");
         let mark = message.snapshot.as_ref().expect("a snapshot's message has its mark");
@@ -400,26 +413,27 @@ impl Consensus {
         let _ = self.raft.step(message_to_raft(message));
     }
 
-    /// Gives raft a snapshot of which the log holds everything. raft takes nothing from it, and tells the leader where
-    /// this replica stands.
+    /// Passes Raft a snapshot that the local log already covers. Raft doesn't install it, and responds to the leader
+    /// with this replica's position.
     pub(crate) fn answer_snapshot(&mut self, message: &RaftMessage) {
         let _ = self.raft.step(message_to_raft(message));
     }
 
-    /// Whether raft was given a snapshot whose install is not synced yet.
+    /// Returns whether Raft was given a snapshot whose install record isn't synced yet.
     ///
-    /// Invariant: the replica does not campaign meanwhile, since raft would look for entries that are gone.
+    /// Invariant: the replica doesn't campaign during that time, because Raft would try to read entries that no longer
+    /// exist.
     pub(crate) fn is_installing(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// Whether the block with an install is on its way to the disk.
+    /// Returns whether a snapshot's install record has been added to a WAL block and is waiting to be synced.
     pub(crate) fn awaits_install(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_taken)
     }
 
-    /// After all Readies of a turn: forgets the snapshot that raft was given if none of them brought it. True if there
-    /// was one.
+    /// Discards the snapshot that was passed to Raft if Raft rejected it, meaning that no `Ready` contained it. Must be
+    /// called after all Readies of an event loop turn. Returns whether a snapshot was discarded.
     pub(crate) fn forget_refused_snapshot(&mut self) -> bool {
         self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
     }

@@ -1,11 +1,12 @@
-//! A leader that commits nothing steps down, although its followers answer.
+//! Makes a leader step down if it can't commit anything even though its followers respond.
 //!
-//! A link may carry heartbeats and lose long appends, as behind a tunnel with a wrong MTU. raft then sees no reason for
-//! an election, and a hand-over can't work, since no successor gets the whole log. So the leader becomes a follower,
-//! and leaves the election to the others. Their leader overwrites the entries that were stuck.
+//! A link may deliver heartbeats but drop large appends, for example through a tunnel with the wrong MTU. Raft then has
+//! no reason to hold an election, and a leadership transfer can't succeed because no successor receives the whole log.
+//! The leader therefore becomes a follower and leaves the election to the others. The new leader overwrites the stuck
+//! entries.
 //!
-//! Where all links are merely slow, each new leader would give up in turn. So a replica that is stuck again soon
-//! waits twice as long each time.
+//! If all links are merely slow, each new leader would step down in turn. A replica that stalls again soon afterwards
+//! therefore doubles its timeout each time.
 
 use raft::ProgressState;
 
@@ -15,35 +16,38 @@ use crate::{
     turn::{Context, message::Ping},
 };
 
-/// A leader steps down after this many election timeouts without a commit.
+/// Number of election timeouts without a commit after which a stalled leader steps down.
 const STALL_TIMEOUTS: u64 = 6;
-/// That time doubles at most this often.
+/// Maximum number of times that the stall timeout is doubled after repeated stalls.
 const DOUBLINGS_MAX: u32 = 4;
-/// It then does not campaign for this many election timeouts. With its longer log it would win again.
+/// Number of election timeouts for which a stalled leader doesn't campaign after stepping down. It would otherwise win
+/// again, because it has the longest log.
 const ABSTAIN_TIMEOUTS: u64 = 4;
-/// The wait stays doubled for this many times its own length, in which the other replicas have had their turns.
+/// How long a doubled stall timeout stays in effect, as a multiple of that timeout. This leaves time for the other
+/// replicas to have led in between.
 const RELAPSE_FACTOR: u64 = 3;
 
-/// The count by which a leader finds that it commits nothing.
+/// Detects that a leader's commit index has stopped advancing despite pending entries.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
-    /// The commit index at the last tick.
+    /// The commit index as of the last tick.
     commit: LogIndex,
-    /// For how many ticks an entry has waited above that index.
+    /// Number of ticks for which an entry has been waiting without the commit index advancing.
     ticks: u64,
     doublings: u32,
-    /// Until when a stall counts as a relapse, on the steady clock.
+    /// The steady clock time until which a new stall counts as a repeat and keeps the doubled timeout.
     doubled_until: Time,
     abstains_until: Time,
 }
 
 impl StallDetector {
-    /// Whether the replica has just stepped down, and must not campaign.
+    /// Returns whether the replica recently stepped down because of a stall, and must not campaign yet.
     pub(super) fn abstains(&self, steady: Time) -> bool {
         steady < self.abstains_until
     }
 
-    /// A leader that hands over to this replica was not stuck, so the links are not all slow.
+    /// Resets the stall backoff when a leader transfers leadership to this replica. That leader wasn't stuck, so not
+    /// all links are slow.
     pub(super) fn record_leader_transfer(&mut self) {
         self.doublings = 0;
     }
@@ -61,7 +65,8 @@ impl StallDetector {
 }
 
 impl Consensus {
-    /// Each tick: a leader steps down if its entries are stuck, and the others could go on without it.
+    /// Steps down if this replica is a leader whose entries are stuck, and the other replicas could continue without
+    /// it. Called on every tick.
     pub(super) fn step_down_if_stalled(&mut self, cx: &Context<'_>) {
         let commit = self.commit();
         if !self.awaits_commit(cx) || commit != self.stall.commit {
@@ -79,7 +84,7 @@ impl Consensus {
             return;
         }
 
-        // Otherwise this replica would be elected again, and could not even answer reads then.
+        // If the others have no quorum, this replica would just be re-elected, and then couldn't even serve reads.
         if !self.have_others_quorum(cx) {
             return;
         }
@@ -90,22 +95,24 @@ impl Consensus {
         raft.become_follower(raft.term, 0);
     }
 
-    /// Whether this replica leads, and has an entry that should have been committed.
+    /// Returns whether this replica is the leader and has an entry that is waiting to be committed.
     fn awaits_commit(&self, cx: &Context<'_>) -> bool {
         if !self.leads() {
             return false;
         }
 
-        // A hung disk syncs no entry. Its hand-over fails too if no follower gets the whole log.
+        // A hung disk syncs nothing, so count unsynced entries too. The leadership transfer for a hung disk also fails
+        // if no follower receives the whole log.
         if cx.pressure.is_log_stalled() {
             return self.log().last() > self.commit();
         }
         self.matched(self.id) > Some(self.commit())
     }
 
-    /// Whether the healthy followers can elect a leader among themselves.
+    /// Returns whether the healthy followers form a quorum, and so could elect a leader among themselves.
     fn have_others_quorum(&self, cx: &Context<'_>) -> bool {
-        // A follower that is silent here may only have lost its link to this node. Another follower knows that.
+        // A follower that is unreachable from here may only have lost its link to this node. Another follower's pings
+        // reveal that.
         let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
         let are_unresponsive_peers_healthy = self.configuration.all_voters().any(vouches);
 
@@ -119,7 +126,7 @@ impl Consensus {
     fn is_healthy_follower(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
         let progress = self.raft.raft.prs().get(replica.0);
         let awaits_snapshot = progress.is_some_and(|progress| progress.state == ProgressState::Snapshot);
-        // A node that is merely slow or distant is better than a leader that commits nothing.
+        // A node that is merely slow or distant is still better than a leader that can't commit.
         let is_stuck = self.last_ping_of(replica, cx).is_some_and(|ping| !ping.is_healthy());
         replica != self.id && self.is_recently_active(replica) && !awaits_snapshot && !is_stuck
     }

@@ -1,18 +1,18 @@
-//! Checks of a peer's message before raft sees it.
+//! Validates a peer's message before it is passed to Raft.
 //!
-//! raft stops the process on a message that no honest peer sends (a commit index beyond the log, a conflict below it).
-//! Such a message is refused and counted here. Message kinds that are local to a process have no form in
-//! [`RaftMessage`] at all.
+//! raft-rs panics on messages that a correct peer would never send, such as a commit index beyond the end of the log or
+//! a conflict below the commit index. Such messages are rejected and counted here. Message types that are local to a
+//! process can't be represented in [`RaftMessage`] at all.
 //!
-//! A leader's message that differs from entries committed here proves that the logs have parted, and takes the replica
-//! out of service. That may be an append, or a snapshot: it is judged when it is offered, and again when its files have
-//! come.
+//! A message from a leader that contradicts locally committed entries shows that the logs have diverged, and takes the
+//! replica out of service. This applies to appends and to snapshots, which are checked when they are offered and again
+//! once their files have arrived.
 //!
-//! A lying voter is left with lies that an honest one could have told: a vote that was never its to give, the
-//! recognition of a leader that it has helped to depose, an index for a follower's reads that is too low. They can cost
-//! its own shards their safety, as in any Raft, and no other shard anything.
+//! A malicious voter is limited to messages that a correct one could also have sent: granting a vote that it shouldn't,
+//! confirming a leader that it helped depose, or returning a ReadIndex that is too low. As in any Raft implementation,
+//! these can violate safety for its own shards, but they can't affect other shards.
 //!
-//! Invariant: an entry that changes the configuration is taken only if it states a change that this build knows.
+//! Invariant: a configuration change entry is only accepted if this build understands the change.
 
 use super::{Consensus, members::change_of};
 use crate::{
@@ -28,28 +28,28 @@ use crate::{
     },
 };
 
-/// The largest index of a message that is taken. Far above what any log reaches, and far below what a u64 holds: an
-/// index is counted on from here without an overflow.
+/// Maximum log index accepted in a peer's message. It is far above what any log reaches, and far enough below
+/// `u64::MAX` that incrementing an index can't overflow.
 pub(crate) const INDEX_MAX: u64 = u64::MAX / 2;
-/// How far a message's term may be ahead of the replica's own. No honest replica is so many elections behind. A bound
-/// on terms themselves would not do: a replica takes over any greater term that it hears of, so that one lie could
-/// bring a group up to the bound and leave it without leaders.
+/// Maximum amount by which a message's term may exceed the replica's own term. No correct replica falls this many
+/// elections behind. An absolute limit on terms wouldn't work: a replica adopts any higher term that it receives, so
+/// one bogus message could push a group to the limit and leave it unable to elect a leader.
 pub(crate) const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// The treatment of a message from a peer.
+/// The result of validating a Raft message from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MessageAction {
-    /// Raft may see it.
+    /// Pass the message to Raft.
     Step,
-    /// It comes out of order, or at the wrong time: it is dropped silently, as a network would.
+    /// Drop the message silently, as the network might, because it arrived out of order or at the wrong time.
     Drop,
-    /// No honest peer sends it.
+    /// Reject the message, because a correct peer would never send it.
     Refuse(MessageRefusal),
-    /// It proves that this replica's log is not the group's.
+    /// Take the replica out of service, because the message shows that its log has diverged from the group's.
     Quarantine(&'static str),
 }
 
-/// Judges a message that came from this node.
+/// Validates a Raft message received from node `from`, and returns what to do with it.
 pub(crate) fn check_message(
     consensus: &Consensus,
     from: NodeId,
@@ -60,12 +60,12 @@ pub(crate) fn check_message(
         return MessageAction::Refuse(MessageRefusal::OtherReplica);
     }
 
-    // A node may speak only for its own replica. Otherwise one faulty node could cast the votes of a majority.
+    // A node may only send messages for its own replica. Otherwise one faulty node could cast a quorum of votes.
     if consensus.place_of(message.from, map) != Some(from) {
         return MessageAction::Refuse(MessageRefusal::SenderNotInGroup);
     }
 
-    // raft takes a message of term 0 for a local one, and skips its checks of the term.
+    // Raft treats a message with term 0 as local, and skips its term checks.
     if message.term.0 == 0 {
         return MessageAction::Refuse(MessageRefusal::NoTerm);
     }
@@ -81,21 +81,21 @@ pub(crate) fn check_message(
 
     match message.kind {
         RaftMessageKind::Append => check_append(consensus, message),
-        // raft panics on a commit index beyond its log. An honest leader sends no more than this replica has
-        // acknowledged.
+        // Raft panics on a commit index beyond the end of its log. A correct leader never sends one higher than this
+        // replica has acknowledged.
         RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
             if message.term.0 < consensus.raft.raft.term {
-                // It comes from an old leader. raft answers with the newer term, and ignores the commit index.
+                // The heartbeat is from an old leader. Raft responds with the newer term and ignores the commit index.
                 return MessageAction::Step;
             }
             MessageAction::Refuse(MessageRefusal::CommitBeyondLog)
         }
-        // raft would campaign at once, and look for entries that the snapshot has replaced.
+        // Raft would campaign immediately, and try to read entries that the snapshot replaced.
         RaftMessageKind::TimeoutNow if consensus.is_installing() => {
             point!(TimeoutNowWhileInstalling);
             MessageAction::Drop
         }
-        // The leader would count entries that it does not have as replicated.
+        // The leader would count entries that it doesn't have as replicated.
         RaftMessageKind::AppendResponse
             if consensus.leads()
                 && message.term == consensus.term()
@@ -110,9 +110,11 @@ pub(crate) fn check_message(
     }
 }
 
-/// A snapshot stands for all entries that are committed up to its mark. raft compares terms only to see whether it
-/// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
-/// that were committed here.
+/// Checks that a snapshot doesn't contradict locally committed entries.
+///
+/// A snapshot represents all committed entries up to its index. Raft only compares terms to decide whether it needs the
+/// snapshot, so one exactly at the commit index but with a different term would replace entries that were committed
+/// locally.
 fn check_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     let diverged = message.snapshot.as_ref().is_some_and(|mark| has_diverged(consensus, mark.index, mark.term));
     if diverged && message.term.0 >= consensus.raft.raft.term {
@@ -123,22 +125,22 @@ fn check_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction
     MessageAction::Step
 }
 
-/// Whether another term than this stands at an index that is committed here.
+/// Returns whether the entry at `index` is committed locally with a term other than `term`.
 pub(crate) fn has_diverged(consensus: &Consensus, index: LogIndex, term: Term) -> bool {
-    // This looks at raft's log, not at the store: entries that raft took over earlier in this turn may be committed by
-    // now and not yet in the store.
+    // Read Raft's log rather than the store, because entries that Raft accepted earlier in this turn may already be
+    // committed without being in the store yet.
     let own = consensus.raft.raft.raft_log.term(index.0);
     index <= consensus.commit() && own.is_ok_and(|own| own != 0 && own != term.0)
 }
 
 fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
-    // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
+    // Raft uses term 0 for an index that isn't in its log, so an append with a previous term of 0 would match anywhere.
     if message.log_term == Term(0) {
         return MessageAction::Refuse(MessageRefusal::NoPreviousTerm);
     }
 
-    // raft trusts the entries of an append. They must follow each other without a gap, and their terms must neither
-    // fall nor exceed the leader's.
+    // Raft doesn't validate an append's entries. They must be contiguous, and their terms must neither decrease nor
+    // exceed the leader's term.
     let mut index = message.index;
     let mut term = message.log_term;
     for entry in &message.entries {
@@ -155,7 +157,7 @@ fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
         (index, term) = (entry.index, entry.term);
     }
 
-    // Only a current leader can prove that the logs have parted. raft ignores the entries of an older one.
+    // Only a current leader's message can show that the logs have diverged. Raft ignores entries from an older leader.
     if message.term.0 < consensus.raft.raft.term {
         return MessageAction::Step;
     }
@@ -167,8 +169,8 @@ fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     MessageAction::Step
 }
 
-/// Whether no number in the message could make another overflow. The entries' indexes follow from the message's,
-/// their terms are at most its own.
+/// Returns whether all indexes and terms in the message are small enough not to cause an overflow. Entries need no
+/// separate check, because their indexes follow from the message's index and their terms can't exceed its term.
 fn is_in_range(consensus: &Consensus, message: &RaftMessage) -> bool {
     let mark = message.snapshot.as_ref();
     let indexes = [message.index, message.commit, message.reject_hint, mark.map_or(LogIndex(0), |mark| mark.index)];
@@ -177,19 +179,19 @@ fn is_in_range(consensus: &Consensus, message: &RaftMessage) -> bool {
     indexes.iter().all(|index| index.0 <= INDEX_MAX) && terms.iter().all(|term| *term <= term_max)
 }
 
-/// The greatest term of which a peer may speak.
+/// Returns the highest term that is accepted in a message from a peer.
 pub(crate) fn term_max(consensus: &Consensus) -> Term {
     Term(consensus.term().0.saturating_add(TERMS_AHEAD_MAX))
 }
 
-/// Whether this replica still takes the sender of a round for its leader.
+/// Returns whether this replica still recognizes the sender of a ReadIndex round as its leader.
 ///
-/// Invariant: it does so only while its own term is that leader's, whatever else it knows or lacks. It need not
-/// have a proven state: its answer counts wherever its vote does. It need not have synced its term either:
-/// [`crate::turn::rounds`] has the proof.
+/// Invariant: it only does so while its own term equals the leader's, regardless of any other state. It doesn't need a
+/// verified state, because its response counts wherever its vote does. Its term doesn't need to be synced either; see
+/// [`crate::turn::rounds`] for the proof.
 ///
 /// # Errors
-/// If no honest replica makes this claim.
+/// Fails if a correct replica would never make this claim.
 pub(crate) fn accepts_leader(
     consensus: &Consensus,
     from: NodeId,

@@ -1,7 +1,8 @@
-//! Applying committed entries to the state, in the order of the log.
+//! Applies committed entries to the state, in log order.
 //!
-//! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded
-//! the entry by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
+//! Invariant: the values that an entry returns are only kept on a replica where requests are waiting for them. In that
+//! case the leader has limited the entry by the amount of data that it may return. Older builds logged entries that
+//! return up to 256 MiB, but no request waits for those.
 
 use super::{Fault, Machine, Phase};
 use crate::{
@@ -15,10 +16,10 @@ use crate::{
     turn::{AppliedEntry, Context},
 };
 
-/// Bytes that an entry counts for beside its data, where the entries that a turn applies are bounded.
+/// Fixed cost in bytes charged against an event loop turn's apply budget for each entry, on top of its data.
 const ENTRY_BYTES: usize = 64;
 
-/// An entry that was applied, with an outcome for each command.
+/// An applied log entry, with the outcome of each of its commands.
 pub(crate) struct Applied {
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
@@ -27,12 +28,14 @@ pub(crate) struct Applied {
 }
 
 impl Machine {
-    /// Applies the next committed entry; `None` if there is none, it waits for a fetch, or the turn may apply no more.
-    /// With `is_first` an entry is applied however little the turn has left, so that a shard does not wait until others
-    /// are through. Requests wait for the entries from `awaited` on.
+    /// Applies the next committed entry. Returns `None` if there is none, it is waiting for a disk fetch, or the event
+    /// loop turn's apply budget is used up.
+    ///
+    /// If `is_first` is set, the entry is applied even when the budget is used up, so that other shards can't starve
+    /// this one. `awaited` is the lowest log index that a request is waiting for.
     ///
     /// # Errors
-    /// If the key index fails, or the entry can't be applied.
+    /// Fails if the key index can't be read or the entry can't be applied.
     pub(crate) fn apply_next(
         &mut self,
         is_first: bool,
@@ -49,7 +52,8 @@ impl Machine {
             point!(ApplyCut);
             return Ok(None);
         }
-        // An earlier call may have left lookups for this entry. Finishing them first saves decoding it again in vain.
+        // An earlier call may have left lookups pending for this entry. Finish them first, to avoid decoding the entry
+        // again for nothing.
         if !self.prefetcher.advance(state, consensus, cx)? {
             return Ok(None);
         }
@@ -61,8 +65,8 @@ impl Machine {
         );
         let term = entry.term;
 
-        // raft got this change when it handed the entry out. The state records it too, so that each checkpoint knows
-        // its configuration.
+        // Raft already applied this change when it returned the entry as committed. The state records it too, so that
+        // each checkpoint includes its configuration.
         if entry.kind != EntryKind::Commands {
             let change = change_of(&entry.context, entry.kind);
             let change =
@@ -79,27 +83,26 @@ impl Machine {
             return Ok(Some(Applied { index, term, commands: Vec::new(), outcomes: Vec::new() }));
         }
 
-        // This replica must not skip an entry that it can't read: its state would differ from that of the others.
+        // The replica must not skip an entry that it can't decode, or its state would diverge from the others.
         if level_of(&entry.data) > cx.settings.level {
             return Err(Fault::BadLog("an entry needs a newer version of this program"));
         }
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
         let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
 
-        // Even a shard's first entry waits if it returns values and both budgets are spent. Otherwise the values of
-        // many shards' first entries would add up in one turn.
+        // Even a shard's first entry waits if it returns values and both budgets are used up. Otherwise the values from
+        // many shards' first entries would accumulate in one turn.
         if !cx.budget.may_apply() && !cx.budget.may_answer() && holds_values() {
             return Ok(None);
         }
 
-        // Applying reads old records and can't be interrupted. So they are gathered first, and the entry waits while
-        // any is being fetched from the disk.
+        // Applying an entry reads existing records and can't be interrupted. Prefetch them first, and wait while any is
+        // being fetched from disk.
         if !self.prefetcher.prefetch(&commands, state, consensus, cx)? {
             return Ok(None);
         }
 
-        // The values that commands return can be large. They are kept only if a request or an observer will look at
-        // them.
+        // The values that commands return can be large, so only keep them if a request or an observer needs them.
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();
         let kept_bytes_max = if is_awaited { usize::MAX } else { 0 };
         let mut outcomes = Vec::with_capacity(commands.len());
@@ -111,14 +114,13 @@ impl Machine {
 
         self.history.record(before, state, &entry.data, &commands, &outcomes);
         if let Some(Command::Time(_)) = commands.first() {
-            // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run
-            // ahead.
+            // Only the leader that wrote the time knows how long ago that was. Other replicas start counting from now,
+            // so they never run ahead.
             let is_own = consensus.leads() && consensus.term() == term;
             self.clock.observe_entry_time(state, is_own, cx.steady);
         }
 
-        // The work counts against the turn's budgets, so that one shard's backlog can't hold up the other shards and
-        // the heartbeats.
+        // Charge the work to the turn's budgets, so that one shard's backlog can't delay other shards or heartbeats.
         let read_bytes = state.take_read_bytes();
         if read_bytes > 0 && holds_values() {
             cx.budget.take_answer_bytes(read_bytes);
@@ -137,7 +139,7 @@ impl Machine {
         Ok(Some(Applied { index, term, commands, outcomes }))
     }
 
-    /// The entry that was applied last is answered, and needs its old records no more.
+    /// Releases the records that were prefetched for the last applied entry, once its responses have been built.
     #[inline]
     pub(crate) fn end_entry(&mut self) {
         self.prefetcher.end();
@@ -146,19 +148,19 @@ impl Machine {
         }
     }
 
-    /// The record of this key was fetched for an entry.
+    /// Notifies the prefetcher that the disk fetch for `key` completed.
     pub(crate) fn fetched(&mut self, key: &[u8]) {
         self.prefetcher.fetched(key);
     }
 
-    /// Whether the node's memtables have room. If not, the replica applies nothing until a checkpoint has taken a
-    /// memtable over; its log goes on.
+    /// Returns whether the node's memtables have capacity for more writes. If they don't, the replica applies nothing
+    /// until a checkpoint frees a memtable, although its Raft log keeps growing.
     pub(crate) fn may_apply(cx: &Context<'_>) -> bool {
         point!(TablesFull if cx.pressure.are_memtables_full());
         !cx.pressure.are_memtables_full()
     }
 
-    /// Whether committed entries are left that only the bound of this turn kept from being applied.
+    /// Returns whether committed entries remain that only this event loop turn's budget kept from being applied.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
         is_behind && !cx.pressure.are_memtables_full() && !self.prefetcher.waits()

@@ -1,50 +1,54 @@
-//! Checkpoints and marks: how a shard's state reaches the disk, is compared between replicas, and frees the log.
+//! Checkpoints and checkpoint marks: how a shard's state is written to disk, compared between replicas, and used to
+//! truncate the Raft log.
 //!
-//! # Why there are marks
+//! # Why marks are needed
 //!
-//! Applied commands change a memtable. A *checkpoint* freezes it and writes it to a file, so that a start need not
-//! replay the whole log. In plain Raft each replica does that whenever it likes. But then no two checkpoints are of the
-//! same index, and nobody notices a replica whose state a bug or a bad memory cell has changed. If that replica leads,
-//! it copies its state to the others as a snapshot, and the log that could have corrected it is gone.
+//! Applied commands modify a memtable. A *checkpoint* freezes the memtable and flushes it to a file, so that a restart
+//! doesn't have to replay the whole log. In standard Raft, each replica does this independently. No two checkpoints
+//! then have the same index, so nothing detects a replica whose state was corrupted by a bug or faulty memory. If that
+//! replica becomes the leader, it spreads its state to the others through snapshots, and the log that could have
+//! corrected it is gone.
 //!
-//! So here the leader proposes a *mark*, a command that changes nothing. Every replica that applies it freezes its
-//! memtable right there. Equal logs give equal states, so the digests of these checkpoints must be equal.
+//! Here, the leader instead proposes a *mark*, a command that changes nothing. Every replica freezes its memtable at
+//! the point where it applies the mark. Identical logs produce identical states, so these checkpoints must have
+//! identical digests.
 //!
-//! # The life of a checkpoint
+//! # Checkpoint lifecycle
 //!
 //! ```text
 //!  due         a memtable or the log is large, or time has passed       checkpoint_if_due
 //!   |          the leader proposes a mark; a follower requests one
-//!  frozen      the mark is applied; writes go on in a new memtable      pass_mark
+//!  frozen      the mark is applied; writes go to a new memtable         checkpoint_at_mark
 //!   |          the checkpoint thread writes, syncs and reads back
-//!  durable     a start can load it; its digest goes to the others       checkpoint_durable
+//!  durable     a restart can load it; its digest is sent to the others  checkpoint_durable
 //!   |     `--> inserted: the key index has it, the memtable is freed    checkpoint_inserted
-//!  agreed      a majority of the voters reports the same digest         compare
-//!   |          the checkpoint thread notes that on the disk
-//!  confirmed   it may be sent as a snapshot, and the log below may go   confirmation_noted
+//!  agreed      a quorum of the voters reports the same digest           compare
+//!   |          the checkpoint thread records that on disk
+//!  confirmed   usable as a snapshot; the log can be truncated up to it  confirmation_persisted
 //! ```
 //!
-//! [`super::marks`] compares the digests, and says what happens if they differ.
+//! [`super::marks`] compares the digests, and describes what happens if they differ.
 //!
-//! # What the log keeps
+//! # What the log retains
 //!
 //! ```text
 //!       boundary              confirmed          durable        applied   commit
-//!  given up |  kept for followers |  not confirmed  |  in memtables |        |
+//! truncated |  kept for followers |  not confirmed  |  in memtables |        |
 //!  ---------+---------------------+-----------------+---------------+--------+-----> index
 //! ```
 //!
-//! Nothing above the newest *confirmed* checkpoint is given up. So a replica whose state is outvoted, or a follower of
-//! a leader whose state is wrong, can always begin again from a state that a majority has vouched for. Below it, up to
-//! `kept_bytes_max` stay, so that a follower that lags a little needs no snapshot. If confirmation is late, the log
-//! grows, and the leader refuses writes before memory runs out.
+//! Entries after the newest *confirmed* checkpoint are never truncated. A replica whose state is outvoted, or a
+//! follower whose leader has a wrong state, can therefore always restart from a state that a quorum agreed on. Up to
+//! `kept_bytes_max` of earlier entries are also retained, so that a slightly lagging follower doesn't need a snapshot.
+//! If confirmation is delayed, the log grows, and the leader rejects writes before memory runs out.
 //!
-//! # No replica waits for a mark
+//! # Replicas never wait for a mark
 //!
-//! A replica writes one checkpoint at a time. If it is still busy when the next mark comes, it skips that mark: to wait
-//! would let one slow disk stop it from applying. And a replica that is at its bounds while no mark comes, perhaps
-//! since there is no leader, makes a checkpoint without one. That frees its memtable and shortens its next start. It
-//! frees no log, since hardly any other replica has a checkpoint at that index to agree with.
+//! A replica writes one checkpoint at a time. If it is still busy when the next mark arrives, it skips that mark,
+//! because waiting would let a slow disk stop it from applying entries. If a replica reaches its limits and no mark
+//! arrives, for example because there is no leader, it takes a checkpoint without one. That frees its memtable and
+//! speeds up its next restart. It doesn't free any log, because other replicas are unlikely to have a checkpoint at the
+//! same index to confirm it.
 
 use super::{
     Fault, Machine, Phase,
@@ -66,50 +70,54 @@ use crate::{
     turn::{Context, WriteClass, message::MarkReport, scarce_budget, settings::Settings},
 };
 
-/// A checkpoint for which there was no room is tried again after so many ticks.
+/// Number of ticks after which a checkpoint that ran out of disk space is retried.
 const NO_SPACE_RETRY_TICKS: u64 = 20;
-/// Ticks at its bounds after which a replica makes a checkpoint without a mark.
+/// Number of ticks that a replica waits at its memtable or log size limit before taking a checkpoint without a mark.
 const OVERDUE_TICKS: u64 = 4;
-/// The time in which a new checkpoint is usually confirmed, or the log on disk learns of entries that were given up.
+/// Typical time in microseconds for a new checkpoint to be confirmed, or for a Raft log truncation to reach the WAL.
 const PROGRESS_GRACE_MICROS: u64 = 200_000;
 
-/// A replica with a state takes no more entries once so many times `checkpoint_log_bytes_max` are applied since
-/// its last checkpoint.
+/// A replica with a state stops accepting entries once the bytes applied since its last checkpoint reach this multiple
+/// of `checkpoint_log_bytes_max`.
 const LOG_FULL_FACTOR: usize = 2;
-/// The same for a replica without a state, which counts all committed entries that it keeps.
+/// A replica without a state stops accepting entries once its retained committed entries reach this multiple of
+/// `checkpoint_log_bytes_max`.
 const STATELESS_LOG_FULL_FACTOR: usize = 3;
 
-/// Smaller checkpoints end too soon to be worth staggering.
+/// Minimum checkpoint size in bytes at which shards stagger their checkpoints. Smaller checkpoints finish too quickly
+/// for that to matter.
 const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// A replica's own checkpoints, and the counters by which the next one becomes due.
+/// Tracks a replica's checkpoints, and the counters that determine when the next one is due.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointState {
-    /// A checkpoint is being written.
+    /// Whether a checkpoint is currently being written.
     is_writing: bool,
     waiting: Option<DeferredCheckpoint>,
-    /// The index of the newest durable checkpoint.
+    /// The log index of the newest durable checkpoint.
     newest: Option<LogIndex>,
-    /// Ticks since the last checkpoint began.
+    /// Number of ticks since the last checkpoint started.
     ticks: u64,
-    /// Log bytes applied since the last checkpoint began.
+    /// Bytes of log entries applied since the last checkpoint started.
     log_bytes: usize,
-    /// A follower, a peer without state or the log's oldest segment needs a newer checkpoint.
+    /// Whether a new checkpoint was requested, for a follower, for a peer without a state, or to free the oldest WAL
+    /// segment.
     is_wanted: bool,
-    /// At the last look a checkpoint was due. The next turn that touches the replica looks again.
+    /// Whether a checkpoint was due at the last check. The next event loop turn that touches the replica checks again.
     is_due: bool,
-    /// The shard keeps the log's oldest segment, which is to be freed: no entries behind the checkpoint are kept.
+    /// Whether this shard is keeping the oldest WAL segment from being freed. If so, no entries up to the confirmed
+    /// checkpoint are retained for followers.
     is_pinned: bool,
-    /// When a checkpoint last ended, or the log last shrank, on the steady clock.
+    /// When a checkpoint last finished or the Raft log was last truncated, on the steady clock.
     progress_at: Option<Time>,
-    /// Ticks in a row at its bounds.
+    /// Number of consecutive ticks for which the memtable or the log has been at its size limit.
     full_ticks: u64,
 
-    /// The digest of the newest checkpoint that was made or loaded here.
+    /// The digest of the newest checkpoint that this replica wrote or loaded.
     digest: Option<Digest>,
 }
 
-/// A checkpoint that has found the disk full.
+/// A checkpoint that failed because the disk was full, and is waiting to be retried.
 #[derive(Debug)]
 struct DeferredCheckpoint {
     table: FrozenMemtable,
@@ -130,7 +138,7 @@ impl CheckpointState {
         self.digest
     }
 
-    /// The log above the checkpoint is applied again: it counts from here.
+    /// Resets the count of applied log bytes, before the entries after a loaded checkpoint are replayed.
     pub(super) fn begin_replay(&mut self) {
         self.log_bytes = 0;
     }
@@ -141,17 +149,17 @@ impl CheckpointState {
         self.newest = None;
     }
 
-    /// Whether the active memtable, or the log since the last checkpoint, is at its bound.
+    /// Returns whether the active memtable, or the log applied since the last checkpoint, has reached its size limit.
     fn is_full(&self, state: &ShardState, settings: &Settings) -> bool {
         state.active_bytes() >= settings.active_bytes_max || self.log_bytes >= settings.checkpoint_log_bytes_max()
     }
 
-    /// Whether a tick would only count.
+    /// Returns whether no checkpoint is due or waiting to be retried, so that a tick would only advance counters.
     pub(super) fn is_quiescent(&self) -> bool {
         !self.is_due() && self.waiting.is_none()
     }
 
-    /// Ticks until a changed state is due for a checkpoint by its age.
+    /// Returns the number of ticks until the next time-based checkpoint is due, provided that the state has changed.
     pub(super) fn ticks_left(&self, checkpoint_ticks: u64) -> u64 {
         checkpoint_ticks.saturating_sub(self.ticks)
     }
@@ -160,15 +168,16 @@ impl CheckpointState {
         self.ticks += ticks;
     }
 
-    /// Whether a checkpoint is due, and may soon begin.
+    /// Returns whether a checkpoint is due or was requested, and so may start soon.
     pub(super) fn is_due(&self) -> bool {
         self.is_due || self.is_wanted
     }
 }
 
-/// The life of a checkpoint, in its order.
+/// The checkpoint lifecycle, in order.
 impl Machine {
-    /// Each tick, before [`Self::checkpoint_if_due`]: counts it, and retries what was put off.
+    /// Advances the checkpoint timers, and retries any deferred checkpoint or state load. Called on every tick, before
+    /// [`Self::checkpoint_if_due`].
     pub(crate) fn tick_checkpoints(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.checkpointing.ticks += 1;
         self.retry_deferred_checkpoint(cx);
@@ -176,31 +185,32 @@ impl Machine {
         self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
         self.retained.tick(!self.receiver.is_receiving() && self.loads.is_idle());
         if self.state().is_some_and(|state| self.checkpointing.is_full(state, cx.settings)) {
-            // A replica at its bounds waits a few ticks for a mark. Then `checkpoint_if_due` goes on without one.
+            // A replica at its limits waits a few ticks for a mark. After that, `checkpoint_if_due` proceeds without
+            // one.
             self.checkpointing.full_ticks += 1;
             point!(MarkOverdue if self.checkpointing.full_ticks == OVERDUE_TICKS);
         }
     }
 
-    /// Seeks a mark if a checkpoint is due, and begins one without a mark if the replica is at its bounds and no mark
-    /// came. True if this leader must propose a mark.
+    /// Requests a checkpoint mark if a checkpoint is due, or starts a checkpoint without a mark if the replica is at
+    /// its limits and none arrived. Returns `true` if this replica is the leader and must propose a mark.
     #[must_use]
     pub(crate) fn checkpoint_if_due(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
-        // raft may have found no checkpoint that it could send to a follower.
+        // Raft may have needed a snapshot for a follower and found no suitable checkpoint.
         self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
         let Some(state) = self.phase.state() else { return false };
         let settings = cx.settings;
         let active = state.active_bytes();
         let log_bytes = self.checkpointing.log_bytes;
 
-        // A checkpoint is due well before the bounds, so that its mark has time to commit.
+        // A checkpoint becomes due well before the limits are reached, so that its mark has time to commit.
         let share = |bytes_max: usize| due_bytes(bytes_max, settings.checkpoint_percent, self.shard);
         let has_grown = active >= share(settings.active_bytes_max)
             || cx.pressure.needs_checkpoint_of(active)
             || log_bytes >= share(settings.checkpoint_log_bytes_max())
             || self.checkpointing.ticks >= settings.checkpoint_ticks;
         let is_changed = state.is_changed();
-        // Others may need a newer checkpoint even of a state that has not changed.
+        // Other replicas may need a newer checkpoint even if the state hasn't changed.
         let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.blocks_writes(consensus);
 
         let is_full = self.checkpointing.is_full(state, settings);
@@ -215,8 +225,8 @@ impl Machine {
             return false;
         }
 
-        // A checkpoint without a mark is the last resort: it frees memory, but other replicas have no digest to compare
-        // it with. With full memtables the replica applies nothing, so no mark could ever reach its state.
+        // A checkpoint without a mark is a last resort. It frees memory, but other replicas have no digest to compare
+        // it with. With full memtables the replica applies nothing, so it could never apply a mark.
         if is_changed && (cx.pressure.are_memtables_full() || is_overdue) {
             self.begin_checkpoint(cx);
             return false;
@@ -225,7 +235,8 @@ impl Machine {
         is_due && self.marks.request_mark(is_full, consensus, cx)
     }
 
-    /// A mark was just applied: freezes the state here, unless the last checkpoint is still being written.
+    /// Starts a checkpoint at a mark that was just applied, or skips the mark if the previous checkpoint is still in
+    /// progress.
     pub(crate) fn checkpoint_at_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
         self.marks.record_applied();
@@ -236,13 +247,13 @@ impl Machine {
         }
     }
 
-    /// Freezes the state as it is and has it written.
+    /// Freezes the current memtable and starts writing it as a checkpoint.
     fn begin_checkpoint(&mut self, cx: &mut Context<'_>) {
         debug_assert!(!self.is_checkpoint_in_progress(), "a replica writes one checkpoint at a time");
         let Phase::Live(state) = &mut self.phase else { return };
 
-        // Entries are applied to a new memtable while the frozen one is written. So the counters for the next
-        // checkpoint start here, and not when this one is durable.
+        // Entries are applied to a new memtable while the frozen one is being written, so the counters for the next
+        // checkpoint start now rather than when this one is durable.
         let (table, header) = state.freeze();
         let checkpointing = &mut self.checkpointing;
         debug_assert!(checkpointing.newest <= Some(header.index), "the checkpoints of a state ascend");
@@ -253,10 +264,10 @@ impl Machine {
         self.write_checkpoint(table, header, cx);
     }
 
-    /// A checkpoint is synced and was read back. False if it is of a state that was given up: the next load tells which
-    /// checkpoints there are.
+    /// Records a checkpoint that was synced and read back. Returns `false` if it belongs to a state that has since been
+    /// discarded, in which case the next load determines which checkpoints exist.
     pub(crate) fn checkpoint_durable(&mut self, footer: &Footer, consensus: &Consensus) -> bool {
-        // The state may have been lost, or replaced by a snapshot, while the checkpoint thread was writing.
+        // The state may have been lost or replaced by a snapshot while the checkpoint thread was writing.
         if self.state().is_none() || footer.header.index < consensus.log().boundary().index {
             point!(CheckpointOfALostState);
             return false;
@@ -270,13 +281,13 @@ impl Machine {
 
     pub(super) fn record_checkpoint(&mut self, footer: &Footer) {
         self.checkpointing.digest = Some(footer.digest);
-        // The initial state has no files, and no snapshot can be made of it.
+        // The initial state has no files, so it can't be sent as a snapshot.
         if self.initial.as_ref().is_none_or(|initial| footer.header.index > initial.index) {
             self.checkpointing.newest = Some(footer.header.index);
         }
     }
 
-    /// A checkpoint's records are in the key index: its memtable may go.
+    /// Frees the frozen memtable of the checkpoint at `index`, now that its records are in the key index.
     pub(crate) fn checkpoint_inserted(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         self.checkpointing.is_writing = false;
         self.checkpointing.progress_at = Some(cx.steady);
@@ -287,10 +298,10 @@ impl Machine {
         }
     }
 
-    /// The disk is too full for the checkpoint that was being written. Its memtable stays frozen, and its log is kept,
-    /// until a later attempt succeeds.
+    /// Schedules a retry of a checkpoint that failed because the disk was full. Its memtable stays frozen and its log
+    /// entries are retained until a retry succeeds.
     pub(crate) fn checkpoint_out_of_space(&mut self, table: FrozenMemtable, header: StateHeader) {
-        // Without a state this is of one that was given up.
+        // If there is no state, the checkpoint belongs to a state that was discarded.
         if self.checkpointing.is_writing && self.state().is_some() {
             point!(CheckpointHadNoSpace);
             self.checkpointing.waiting = Some(DeferredCheckpoint { table, header, ticks_left: NO_SPACE_RETRY_TICKS });
@@ -312,10 +323,10 @@ impl Machine {
         cx.start_job(CheckpointJob::Write { shard: self.shard, replica: self.replica, table, header });
     }
 
-    /// Takes another replica's report on its checkpoints.
+    /// Handles another replica's report of its checkpoint digests.
     ///
     /// # Errors
-    /// If a majority holds another state than this replica.
+    /// Fails if a quorum of the voters has a different state than this replica.
     pub(crate) fn handle_mark_report(
         &mut self,
         from: NodeId,
@@ -334,10 +345,11 @@ impl Machine {
         self.compare(consensus, cx)
     }
 
-    /// Notes that another replica requests a state. It can't agree with any checkpoint, so the verdicts may change.
+    /// Records that another replica requested a state. That replica can't agree with any checkpoint, so the digests are
+    /// compared again.
     ///
     /// # Errors
-    /// If a majority holds another state than this replica.
+    /// Fails if a quorum of the voters has a different state than this replica.
     pub(crate) fn handle_state_request(
         &mut self,
         from: NodeId,
@@ -349,10 +361,10 @@ impl Machine {
         self.compare(consensus, cx)
     }
 
-    /// Compares this replica's checkpoints with all reports.
+    /// Compares this replica's checkpoint digests with those reported by the other replicas.
     ///
     /// # Errors
-    /// If a majority holds another state.
+    /// Fails if a quorum of the voters has a different state than this replica.
     pub(crate) fn compare(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> Result<(), Fault> {
         if self.state().is_none() {
             return Ok(());
@@ -360,11 +372,12 @@ impl Machine {
         self.marks.compare(consensus, cx).map_err(|Outvoted| Fault::Outvoted)
     }
 
-    /// The disk has noted that a majority agrees with a checkpoint. Only now is it confirmed: a replica that forgot the
-    /// agreement in a restart would have neither the log nor a snapshot for one that lags.
+    /// Marks the checkpoint at `index` as confirmed and truncates the log, once the quorum's agreement is recorded on
+    /// disk. It can't count as confirmed earlier, because a replica that lost the agreement in a restart would have
+    /// neither the log nor a snapshot for a lagging follower.
     pub(crate) fn confirmation_persisted(&mut self, index: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(state) = self.phase.state() else { return };
-        // The marks keep only the newest few checkpoints. The place of an older one is rebuilt from the log and the
+        // `Marks` only keeps the newest few checkpoints. For an older one, rebuild the boundary from the log and the
         // state.
         let place = self.marks.finish_persisting(index).or_else(|| boundary_of(index, state.header(), consensus));
         if let Some(place) = place.filter(|place| consensus.confirmed_checkpoint() < Some(place.index)) {
@@ -373,18 +386,20 @@ impl Machine {
         }
     }
 
-    /// Whether a checkpoint is under way: a further one can't begin.
+    /// Returns whether a new checkpoint can't start yet, because one is in progress or the replica has no state.
     pub(crate) fn is_checkpoint_in_progress(&self) -> bool {
         self.checkpointing.is_writing || self.state().is_none_or(ShardState::has_frozen)
     }
 
-    /// Another replica, or the log on disk, needs a newer checkpoint.
+    /// Requests a new checkpoint, for example because another replica needs one or to free WAL space.
     pub(crate) fn request_checkpoint(&mut self) {
         self.checkpointing.is_wanted = true;
     }
 
-    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs. Has a newer checkpoint made, unless
-    /// the log has just shrunk or is about to: that may be enough, and a node that needs more calls this again.
+    /// Truncates the Raft log up to the confirmed checkpoint, except for entries that a snapshot receiver still needs.
+    ///
+    /// Also requests a new checkpoint, unless the log was just truncated or is about to be. That truncation may be
+    /// enough, and the node calls this again if it isn't.
     pub(crate) fn unpin_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let was_pinned = std::mem::replace(&mut self.checkpointing.is_pinned, true);
         self.truncate_log(consensus, cx);
@@ -393,38 +408,40 @@ impl Machine {
         let is_recent = checkpointing.progress_at.is_some_and(|at| cx.steady.micros_since(at) < PROGRESS_GRACE_MICROS);
         let is_shrinking = checkpointing.is_writing || is_recent;
 
-        // A node that takes no writes may write no further block, and so may not call again.
+        // A node that rejects writes may never write another WAL block, and so may never call this again.
         checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_degraded();
-        // An ordinary checkpoint must leave some log for a follower that is just behind it.
+        // A regular checkpoint must still retain some log for a follower that is slightly behind.
         checkpointing.is_pinned &= was_pinned || checkpointing.is_wanted;
     }
 
-    /// The node holds too much log, in memory or on disk. The replica gives up even the log that a replica being sent a
-    /// snapshot needs next, which will need a further round.
+    /// Truncates the Raft log as far as possible, because the node retains too much log in memory or on disk. This also
+    /// discards entries that a snapshot receiver needs next, so that receiver will need another transfer round.
     pub(crate) fn force_truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.retained.release_logs_below(consensus.confirmed_checkpoint());
         self.unpin_log(consensus, cx);
     }
 
-    /// Gives up entries behind the newest confirmed checkpoint, as far as bounds require it and followers allow it.
+    /// Truncates entries up to the newest confirmed checkpoint, as far as the size limits require and snapshot
+    /// receivers allow.
     fn truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
 
-        // Some log stays below the checkpoint, so that a follower that lags a little needs no snapshot. After
-        // `unpin_log` that goes too.
+        // Retain some entries before the checkpoint, so that a slightly lagging follower doesn't need a snapshot. After
+        // `unpin_log`, those are truncated too.
         let target = if self.checkpointing.is_pinned {
             checkpoint
         } else {
             consensus.log().index_with_bytes_above(cx.settings.kept_bytes_max, checkpoint)
         };
-        // A replica that gets a snapshot needs the entries behind it next. Without them it would need another one.
+        // A replica that is receiving a snapshot needs the entries that follow it. Without them, it would need another
+        // snapshot.
         let retained = self.retained.lowest();
         point!(LogKeptForASnapshot if retained.is_some_and(|retained| retained < target));
         let target = retained.map_or(target, |retained| target.min(retained));
 
-        // A start that finds no checkpoint takes its configuration from the boundary. That must be the configuration at
-        // this index, not the present one.
+        // A restart that finds no checkpoint takes its configuration from the boundary, so this must be the
+        // configuration at that index rather than the current one.
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();
         if let Some(boundary) = consensus.log_mut().compact(target, || configuration) {
             assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");
@@ -433,12 +450,13 @@ impl Machine {
             self.checkpointing.is_pinned = false;
             self.checkpointing.progress_at = Some(cx.steady);
             state.forget_configurations_before(boundary.index);
-            // Nothing waits for this record. Until it is synced, a start only finds more log than it needs.
+            // Nothing waits for this record. Until it is synced, a restart merely recovers more log than it needs.
             cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
         }
     }
 
-    /// The bytes that writes may still add to the log in memory, if they are [scarce](scarce_budget).
+    /// Returns how many more bytes writes may add to the in-memory Raft log if that budget is [scarce](scarce_budget),
+    /// or `None` otherwise.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
@@ -446,8 +464,8 @@ impl Machine {
         scarce_budget(self.checkpointing.log_bytes, class.bound(LOG_FULL_FACTOR * settings.checkpoint_log_bytes_max()))
     }
 
-    /// Whether the log has room for a bulk write. Entries that are not applied count too: a few of them can be as large
-    /// as all the room that is left.
+    /// Returns whether the Raft log has capacity for a bulk write of `bytes` bytes. Unapplied entries count too,
+    /// because a few of them can take up all of the remaining capacity.
     pub(crate) fn has_budget_for_bulk(
         &self,
         unproposed: usize,
@@ -459,15 +477,17 @@ impl Machine {
         let unapplied = self.applied().map_or(0, |applied| log.bytes() - log.bytes_up_to(applied));
         let used = self.checkpointing.log_bytes + unapplied + unproposed;
 
-        // Until a checkpoint is due, no wait would bring more room, however long the write is.
+        // Until a checkpoint is due, waiting wouldn't free any capacity, so admit a write of any size.
         let due_bytes = settings.checkpoint_log_bytes_max();
         let fits = used < due_bytes || used + bytes <= WriteClass::Bulk.bound(LOG_FULL_FACTOR * due_bytes);
         fits && marks::has_budget_for_bulk(unproposed, consensus, settings)
     }
 
-    /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only
-    /// committed entries count. Uncommitted ones have a bound of their own at the leader, and to refuse them could keep
-    /// them uncommitted for ever.
+    /// Returns whether the in-memory Raft log has reached its size limit, because checkpoints can't keep up or there is
+    /// no state to checkpoint.
+    ///
+    /// Only committed entries count. The leader limits uncommitted entries separately, and rejecting entries because of
+    /// them could keep them uncommitted forever.
     pub(crate) fn is_log_full(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let kept = cx.settings.checkpoint_log_bytes_max();
         match self.state() {
@@ -477,22 +497,25 @@ impl Machine {
     }
 }
 
-/// The part of a bound at which a checkpoint of this shard is due.
+/// Returns the size in bytes at which a checkpoint of `shard` becomes due, which is about `percent` percent of
+/// `bytes_max`.
 ///
-/// Shards differ by up to a fifth either way. Under an even load they would otherwise all write their checkpoints at
-/// once, which saturates the disk for seconds, and frees more log segments than the log can keep for reuse.
+/// The threshold varies between shards by up to 20% in either direction. Under an even load, they would otherwise all
+/// write their checkpoints simultaneously, which saturates the disk for seconds and frees more segments than the WAL
+/// can keep for reuse.
 fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
     let bytes = bytes_max * percent / 100;
     if bytes < STAGGERED_BYTES_MIN {
         return bytes;
     }
 
-    // Steps of the golden ratio spread any run of shards evenly.
+    // Stepping by the golden ratio spreads any range of consecutive shards evenly.
     let own_percent = 80 + (shard.0 % 41) as usize * 25 % 41;
     (bytes / 100 * own_percent).min(bytes_max)
 }
 
-/// The boundary that a checkpoint of this replica's would make of the log; `None` if the log does not tell its term.
+/// Returns the log boundary (index, term and configuration) for this replica's checkpoint at `index`, or `None` if the
+/// term at that index is unknown.
 pub(super) fn boundary_of(index: LogIndex, header: &StateHeader, consensus: &Consensus) -> Option<Boundary> {
     let term = if index == header.index { Some(header.term) } else { consensus.log().term_at(index) }?;
     let configuration = configuration_at(header, index).unwrap_or(consensus.configuration()).clone();

@@ -1,17 +1,19 @@
-//! A replica's estimate of its shard's time, by which keys with deadlines become due.
+//! A replica's estimate of its shard's time, the clock by which keys with a TTL expire.
 //!
-//! Every replica counts on from the newest entry that brings a time, by its node's steady clock. A leader writes its
-//! estimate into each entry that needs one. So the time goes on over elections, and stands still while all replicas are
-//! down.
+//! Every replica counts forward from the newest log entry that contains a time, using its node's steady (monotonic)
+//! clock. A leader writes its estimate into each entry that needs a time. The shard's time therefore keeps advancing
+//! across elections, and stands still while all replicas are down.
 //!
-//! A replica that has just started, or has lagged, applies that entry late. So from level 3 on it requests their
-//! estimates: after each load until its leader answers, and again when it is elected. It takes the highest.
+//! A replica that just restarted or was lagging applies that entry late. From cluster level 3 on, it therefore requests
+//! the other replicas' estimates and adopts the highest. It does so after each state load until its leader responds,
+//! and again when it is elected.
 //!
-//! Invariant: no key goes early. No estimate is further ahead of the newest time in the log than that entry is old:
-//! - A follower begins to count when it applies an entry, which is after its leader made it.
-//! - A leader writes no time before it has applied all entries of earlier terms.
-//! - Another replica's estimate counts only if both count from the same entry, and no later time is on its way. The
-//!   shard's time may have fallen behind with a later entry, and deadlines may count from there.
+//! Invariant: no key expires early. An estimate is never further ahead of the newest time in the log than that entry's
+//! real age, because:
+//! - A follower starts counting when it applies an entry, which is after the leader created it.
+//! - A leader doesn't write a time until it has applied all entries from earlier terms.
+//! - Another replica's estimate is only adopted if both count from the same entry and no later time is pending. A later
+//!   entry may have set the shard's time back, and TTLs may be counted from that time.
 
 use std::collections::BTreeMap;
 
@@ -29,17 +31,18 @@ use crate::{
     },
 };
 
-/// A new leader waits so many ticks for an answer, and resends its request at each. Then it goes by its own estimate.
+/// Number of ticks that a new leader waits for another replica's time estimate, resending its request on each tick.
+/// After that, it uses its own estimate.
 const LEADER_WAIT_TICKS: u64 = 4;
-/// A follower resends its request after so many ticks.
+/// Number of ticks after which a follower resends its request for time estimates.
 const FOLLOWER_RESEND_TICKS: u64 = 10;
 
-/// The shard's time at a moment of the node's steady clock.
+/// An estimate of the shard's time as of a given instant on the node's steady clock.
 #[derive(Clone, Copy, Debug, Default)]
 struct Estimate {
     time: LogTime,
     at: Time,
-    /// It is good for the state at this index, and until the next entry with a time.
+    /// The applied index for which the estimate holds. It stays valid until the next log entry that contains a time.
     index: LogIndex,
 }
 
@@ -53,25 +56,26 @@ impl Estimate {
     }
 }
 
-/// A replica's estimate, and its questions to the others.
+/// Tracks a replica's estimate of the shard's time, and its requests for the other replicas' estimates.
 #[derive(Debug, Default)]
 pub(super) struct ShardClock {
     own: Estimate,
-    /// The estimates of other replicas that are not looked at yet; at most one for each.
+    /// Estimates received from other replicas that haven't been evaluated yet, at most one per node.
     received: BTreeMap<NodeId, Estimate>,
-    /// The ticks for which it has waited for answers.
+    /// Number of ticks spent waiting for the other replicas' estimates, or `None` if no request is pending.
     request_ticks: Option<u64>,
-    /// The last term in which it has requested estimates as the leader, or had no need to.
+    /// The last term in which this replica, as the leader, requested estimates or didn't need to.
     request_term: Term,
 }
 
 impl ShardClock {
-    /// The clock of a state that was just loaded.
+    /// Creates the shard clock for a state that was just loaded.
     pub(super) fn new(state: &ShardState, steady: Time) -> Self {
         Self { own: Estimate::of(state, steady), request_ticks: Some(0), ..Self::default() }
     }
 
-    /// An entry has brought a time. Its own leader keeps counting, or it would lose the time that each entry takes.
+    /// Updates the estimate after applying an entry that contains a time. The leader that wrote the entry (`is_own`)
+    /// keeps its running estimate, since it would otherwise lose the commit latency of every entry.
     pub(super) fn observe_entry_time(&mut self, state: &ShardState, is_own: bool, steady: Time) {
         let told = Estimate::of(state, steady);
         self.own =
@@ -82,34 +86,35 @@ impl ShardClock {
         }
     }
 
-    /// The shard's time now, by this replica's estimate.
+    /// Returns this replica's current estimate of the shard's time.
     pub(super) fn time(&self, steady: Time) -> LogTime {
         self.own.now(steady)
     }
 
-    /// Whether it waits for the estimates of others. A time that a leader writes meanwhile would make them worthless.
+    /// Returns whether the replica is waiting for the other replicas' time estimates. A leader must not write a time
+    /// until then, because that would invalidate those estimates.
     pub(super) fn awaits_estimates(&self, state: Option<&ShardState>) -> bool {
         self.request_ticks.is_some() && state.is_some_and(shares_time)
     }
 
-    /// Whether a tick would do nothing here.
+    /// Returns whether no time estimates are awaited or pending, so that a tick has nothing to do.
     pub(super) fn is_quiescent(&self, state: &ShardState) -> bool {
         self.received.is_empty() && !self.awaits_estimates(Some(state))
     }
 
-    /// Each tick: requests the estimates of the others if it must, and takes their answers.
+    /// Requests the other replicas' time estimates if necessary, and evaluates those received. Called on every tick.
     pub(super) fn tick(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_>) {
         if shares_time(state) {
             let leads = consensus.leads();
-            // The estimate of a new leader may be behind, for example after a restart. So it asks the others once in
-            // each term.
+            // A new leader's estimate may be behind, for example after a restart, so it queries the others once per
+            // term.
             if leads && self.request_term != consensus.term() {
                 self.request_ticks = Some(0);
                 self.request_term = consensus.term();
             }
 
-            // Expiry and writes with deadlines wait for the leader's question, so one answer or a few ticks end it. A
-            // follower holds nothing up, and asks until its leader answers.
+            // Expiry and writes with a TTL wait for the leader's request, so it ends after one response or a few ticks.
+            // A follower doesn't delay anything, and keeps asking until its leader responds.
             let is_answered = |ticks: u64| ticks > 0 && !self.received.is_empty();
             let is_over = |ticks: &mut u64| {
                 leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
@@ -131,7 +136,7 @@ impl ShardClock {
         }
     }
 
-    /// Takes the estimate of another replica.
+    /// Stores another replica's estimate of the shard's time, and responds with this replica's own if requested.
     pub(super) fn take_report(
         &mut self,
         from: NodeId,
@@ -145,10 +150,11 @@ impl ShardClock {
         }
         let TimeReport { time, applied, wants_answer } = report;
 
-        // The estimate may be of a state that this replica has not reached yet, so it is kept for a tick to look at.
+        // The estimate may be for a state that this replica hasn't reached yet, so store it for a tick to evaluate.
         self.received.insert(from, Estimate { time, at: cx.steady, index: applied });
 
-        // A follower stops asking only when its leader has answered. Other followers may be as far behind as it is.
+        // A follower only stops asking once its leader has responded, because other followers may be equally far
+        // behind.
         self.request_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
         if wants_answer {
             cx.send(from, PeerMessage::Time { shard: consensus.shard(), report: self.report(state, cx.steady) });
@@ -160,17 +166,18 @@ impl ShardClock {
         TimeReport { time: self.time(steady), applied: state.applied().0, wants_answer: false }
     }
 
-    /// Goes on from the highest estimate that counts from the same entry as its own. Those of later states wait.
+    /// Adopts the highest received estimate that counts from the same log entry as this replica's own. Estimates for
+    /// states that this replica hasn't reached yet are kept for later.
     fn take_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
-        // A leader takes no estimate while an entry with a time waits to be applied. Deadlines will count from that
-        // time, and a jump ahead of it would expire their keys early.
+        // A leader adopts no estimate while an entry with a time is waiting to be applied. TTLs will count from that
+        // time, and jumping ahead of it would expire their keys early.
         let has_time = |index| consensus.entry(LogIndex(index)).is_none_or(|entry| begins_with_time(&entry.data));
         if consensus.leads() && (applied.0 + 1..=consensus.last_index().0).any(has_time) {
             return;
         }
         let Self { own, received, .. } = self;
         received.retain(|_, other| {
-            // An estimate that counts from an earlier entry may be ahead of the time from which later deadlines count.
+            // An estimate that counts from an earlier entry may be ahead of the time from which later TTLs count.
             let is_comparable = (own.index..=applied).contains(&other.index);
             if is_comparable && other.now(steady) > own.now(steady) {
                 *own = Estimate { index: own.index, ..*other };
@@ -180,7 +187,8 @@ impl ShardClock {
     }
 }
 
-/// Whether the replicas of a shard exchange their estimates.
+/// Returns whether the shard's replicas exchange time estimates, which requires keys with a TTL and a feature level
+/// that supports it.
 fn shares_time(state: &ShardState) -> bool {
     state.has_deadlines() && state.level() >= Level::SHARED_TIME
 }

@@ -1,10 +1,11 @@
-//! Loading the state from checkpoints and proving it, and losing it.
+//! Loads and verifies a replica's state from its checkpoints, and handles the loss of that state.
 //!
-//! Invariant: a replica applies and serves only verified bytes. After a start the checksums of stored indexes guard each
-//! read, and the proof of the digest follows. After damage the load proves all files first.
+//! Invariant: a replica only applies and serves verified data. After a restart, the checksums in the stored indexes
+//! protect each read, and the digest is verified afterwards. After corruption was detected, the load verifies all files
+//! first.
 //!
-//! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
-//! above the checkpoint is then applied to the state as if it had just been committed.
+//! The checkpoint thread does the reading and verifying, and responds with either a [`LoadedState`] or an error if no
+//! checkpoint is usable. The log entries after the checkpoint are then applied as if they had just been committed.
 
 use super::{Fault, Machine, Phase, checkpoints::boundary_of, clock::ShardClock, history::History, offer::Offer};
 use crate::{
@@ -19,22 +20,23 @@ use crate::{
     turn::{Context, io::Notice},
 };
 
-/// A state that can't be loaded for now is tried again after so many ticks, then twice as many each time.
+/// Initial retry delay in ticks for a state load that failed temporarily. The delay doubles on each failure, up to
+/// `RETRY_TICKS_MAX`.
 const RETRY_TICKS_MIN: u64 = 20;
 const RETRY_TICKS_MAX: u64 = 160;
 
-/// The loads that the checkpoint thread does for one replica.
+/// Tracks the state loads that the checkpoint thread runs for one replica.
 #[derive(Debug)]
 pub(super) struct Loads {
-    /// The last install in the log. A load switches its files, if that has not happened yet.
+    /// The last snapshot install recorded in the WAL. A load switches to its files if that hasn't happened yet.
     install: Option<Install>,
-    /// Loads that have not ended; only the last one counts.
+    /// Number of loads in progress. Only the result of the last one is used.
     running: u32,
-    /// All loads since the replica was opened.
+    /// Total number of loads started since the replica was opened.
     pub(super) begun: u64,
-    /// Ticks until a load that was put off begins again.
+    /// Number of ticks until a deferred load is retried, or `None` if no retry is scheduled.
     retry_in_ticks: Option<u64>,
-    /// The length of the last such pause.
+    /// The most recent retry delay, in ticks.
     backoff_ticks: u64,
 }
 
@@ -43,7 +45,7 @@ impl Loads {
         Self { install, running: 0, begun: 0, retry_in_ticks: None, backoff_ticks: 0 }
     }
 
-    /// Whether no load runs or waits.
+    /// Returns whether no load is running or waiting to be retried.
     pub(super) fn is_idle(&self) -> bool {
         self.running == 0 && self.retry_in_ticks.is_none()
     }
@@ -52,7 +54,7 @@ impl Loads {
         self.running > 0
     }
 
-    /// Counts a load that begins, and returns the install whose files it may have to switch.
+    /// Records the start of a load, and returns the snapshot install whose files it may have to switch to.
     fn begin(&mut self) -> Option<Install> {
         self.running += 1;
         self.begun += 1;
@@ -60,7 +62,7 @@ impl Loads {
         self.install.clone()
     }
 
-    /// Counts a load that has ended; true if no later one is under way.
+    /// Records the end of a load. Returns `true` if no later load is in progress.
     fn end(&mut self) -> bool {
         self.running = self.running.saturating_sub(1);
         self.running == 0
@@ -71,7 +73,7 @@ impl Loads {
         self.retry_in_ticks = Some(self.backoff_ticks);
     }
 
-    /// Counts a tick; true if a load that was put off is to begin.
+    /// Advances the retry timer. Returns `true` if a deferred load should be retried now.
     fn tick(&mut self) -> bool {
         let Some(ticks) = self.retry_in_ticks.take() else { return false };
         self.retry_in_ticks = (ticks > 1).then(|| ticks - 1);
@@ -79,7 +81,7 @@ impl Loads {
     }
 }
 
-/// The checkpoint thread's report on a replica's whole state.
+/// The result of the checkpoint thread loading a replica's state from its checkpoint files.
 #[derive(Debug)]
 pub(crate) struct LoadedState {
     pub(crate) footer: Footer,
@@ -89,7 +91,7 @@ pub(crate) struct LoadedState {
     pub(crate) resident: Vec<(bytes::Bytes, bytes::Bytes)>,
 }
 
-/// The checkpoints on which a state that was just loaded stands.
+/// The checkpoints that a newly loaded state is built from.
 pub(crate) struct LoadedCheckpoints {
     checkpoints: Vec<(LogIndex, Digest)>,
     confirmed: Option<LogIndex>,
@@ -97,28 +99,28 @@ pub(crate) struct LoadedCheckpoints {
 }
 
 impl LoadedCheckpoints {
-    /// The index at which the state was loaded.
+    /// Returns the log index at which the state was loaded.
     pub(crate) fn index(&self) -> LogIndex {
         self.header.index
     }
 }
 
 impl Machine {
-    /// Has the state loaded and proven.
+    /// Starts loading and verifying the replica's state on the checkpoint thread.
     pub(crate) fn load(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         assert!(!consensus.awaits_install(), "files are switched only after the log has synced their install");
         let boundary = consensus.log().boundary();
         if boundary.index == LogIndex(0) {
-            // A new replica: its first state comes with a snapshot.
+            // This is a new replica, which gets its first state from a snapshot.
             self.phase = Phase::Stateless;
             return;
         }
         self.phase = Phase::Loading;
-        // The initial state stands for the log's beginning: it is of use while all of the log is here.
+        // The initial state corresponds to the start of the log, so it is only usable while the log is untruncated.
         let initial = self.initial.clone().filter(|header| header.index >= boundary.index);
 
-        // The pin must reach the checkpoint thread before the load, so that no merge replaces files that a further
-        // round builds on.
+        // The pin must reach the checkpoint thread before the load, so that no compaction replaces files that the next
+        // snapshot transfer round builds on.
         self.retained.pin(consensus, cx);
         cx.start_job(CheckpointJob::Load {
             shard: self.shard,
@@ -129,12 +131,14 @@ impl Machine {
         });
     }
 
-    /// The state can't be trusted any more: it is loaded again, and the log applied to it.
+    /// Discards a state that can no longer be trusted, and reloads it from its checkpoints. The log is then replayed on
+    /// top.
     pub(crate) fn reload(&mut self, reason: String, consensus: &mut Consensus, cx: &mut Context<'_>) {
         point!(StateDistrusted);
         cx.notice(Notice::StateLost { shard: self.shard, reason });
         self.lose_state(consensus);
-        // The files of an install are switched only after its block is synced: that is when the state is loaded.
+        // A snapshot's files may only be switched in after its install record is synced, and the state is loaded at
+        // that point.
         if !consensus.awaits_install() {
             self.load(consensus, cx);
         }
@@ -142,31 +146,33 @@ impl Machine {
 
     fn lose_state(&mut self, consensus: &mut Consensus) {
         self.phase = Phase::Loading;
-        // The state that is loaded next may be an older checkpoint, if this one's files turn out damaged.
+        // The next load may fall back to an older checkpoint, if the current one's files turn out to be corrupt.
         consensus.lose_state();
         self.checkpointing.lose_state();
         self.marks.lose_state();
         assert!(consensus.confirmed_checkpoint().is_none(), "a replica without a state offers no snapshot");
     }
 
-    /// A snapshot takes the place of the state. There is none until the snapshot's files are switched and proven.
+    /// Starts replacing the state with a snapshot. The replica has no state until the snapshot's files are switched in
+    /// and verified.
     pub(crate) fn begin_install(&mut self, install: Install, consensus: &mut Consensus) {
         self.lose_state(consensus);
         self.retained.keep_installed(install.index);
         self.loads.install = Some(install);
     }
 
-    /// Takes the state that the checkpoint thread has loaded and proven; `None` if a later load is under way.
+    /// Activates the state that the checkpoint thread loaded and verified. Returns `None` if a later load is in
+    /// progress or the replica is out of service.
     ///
     /// # Errors
-    /// If the state does not fit the log.
+    /// Fails if the state is inconsistent with the Raft log.
     pub(crate) fn loaded(
         &mut self,
         loaded: LoadedState,
         consensus: &Consensus,
         cx: &mut Context<'_>,
     ) -> Result<Option<LoadedCheckpoints>, Fault> {
-        // A later load, for example that of a snapshot, may switch the files on which this state stands.
+        // A later load, for example of a snapshot, may replace the files that this state is built from.
         let is_last = self.loads.end();
         point!(LoadOvertaken if !is_last);
         if !is_last || self.is_quarantined() {
@@ -175,9 +181,9 @@ impl Machine {
         self.loads.backoff_ticks = 0;
         let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
 
-        // The log must go on from the checkpoint. Only synced entries are applied, so a checkpoint beyond the log's end
-        // proves that the log is damaged. One before the log's beginning only leaves a gap, and a peer's state can
-        // bridge that.
+        // The log must continue from the checkpoint. Only synced entries are applied, so a checkpoint beyond the end of
+        // the log means that the log is corrupt. A checkpoint before the start of the log only leaves a gap, which a
+        // peer's state can fill.
         let index = footer.header.index;
         if index > consensus.last_index() {
             return Err(Fault::BadLog("the checkpoint is ahead of the log: the log has lost entries"));
@@ -185,7 +191,8 @@ impl Machine {
         if index < consensus.log().boundary().index {
             return Err(Fault::NoCheckpoint("the checkpoint is behind the log's beginning".to_owned()));
         }
-        // The state stands where its checkpoint does, however much is committed: it has yet to apply the rest.
+        // The state starts at its checkpoint's index, regardless of the commit index, and still has to apply the
+        // remaining entries.
         let state = ShardState::from_header(footer.header.clone(), sessions, resident);
         let state = state.map_err(|error| Fault::NoCheckpoint(error.to_string()))?;
 
@@ -199,10 +206,10 @@ impl Machine {
         Ok(Some(LoadedCheckpoints { checkpoints, confirmed, header: footer.header }))
     }
 
-    /// Takes the checkpoints of a state that was just loaded, and compares them with those of the other replicas.
+    /// Registers the checkpoints of a newly loaded state, and compares their digests with those of the other replicas.
     ///
     /// # Errors
-    /// If a majority holds another state.
+    /// Fails if a quorum of the voters has a different state than this replica.
     pub(crate) fn adopt_loaded_checkpoints(
         &mut self,
         loaded: &LoadedCheckpoints,
@@ -212,8 +219,8 @@ impl Machine {
         let boundary = consensus.log().boundary().index;
         self.marks.restore_confirmed(loaded.confirmed);
 
-        // The comparison of digests is in memory only, so a load rebuilds it. A checkpoint below the boundary is left
-        // out: the log does not go on from it.
+        // The digest comparison state is only kept in memory, so rebuild it. Skip checkpoints before the log's
+        // truncation point, because the log doesn't continue from them.
         for (index, digest) in loaded.checkpoints.iter().filter(|(index, _)| *index >= boundary) {
             if let Some(place) = boundary_of(*index, &loaded.header, consensus) {
                 self.marks.add_checkpoint(place, *digest, consensus);
@@ -223,21 +230,21 @@ impl Machine {
             self.confirmation_persisted(index, consensus, cx);
         }
 
-        // The others may have confirmed another digest while this replica was away.
+        // The other replicas may have confirmed a different digest while this one was down.
         self.marks.report_loaded(consensus, cx);
         self.compare(consensus, cx)
     }
 
-    /// The checkpoint thread found no checkpoint of use.
+    /// Handles a load in which the checkpoint thread found no usable checkpoint.
     ///
     /// # Errors
-    /// Always, unless a later load is under way.
+    /// Always fails, unless a later load is in progress or the replica is out of service.
     pub(crate) fn load_failed(&mut self, reason: String) -> Result<(), Fault> {
         let is_last = self.loads.end();
         if is_last && !self.is_quarantined() { Err(Fault::NoCheckpoint(reason)) } else { Ok(()) }
     }
 
-    /// The state must come from a peer.
+    /// Marks the replica as having no state, and schedules a request for one from a peer.
     pub(crate) fn await_peer_state(&mut self, reason: String, cx: &mut Context<'_>) {
         point!(StateLost);
         self.phase = Phase::Stateless;
@@ -245,22 +252,24 @@ impl Machine {
         cx.notice(Notice::StateLost { shard: self.shard, reason });
     }
 
-    /// A majority holds another state: this one must come from a peer, and its files are of no use.
+    /// Discards the state and schedules a request for one from a peer, because a quorum has a different state. The
+    /// local checkpoint files are unusable.
     pub(crate) fn discard(&mut self, consensus: &mut Consensus) {
         self.lose_state(consensus);
         self.phase = Phase::Stateless;
         self.receiver.request_state_on_next_tick();
     }
 
-    /// Has the replica's checkpoints deleted.
+    /// Starts a job that deletes the replica's checkpoint files.
     pub(crate) fn delete_files(&self, cx: &mut Context<'_>) {
         cx.start_job(CheckpointJob::RemoveCheckpoints { replica: self.replica });
     }
 
-    /// The state can't be loaded for now, since the disk has no room or the system no open files left.
+    /// Schedules a retry of a load that failed temporarily, because the disk is full or the system is out of file
+    /// descriptors.
     ///
-    /// Invariant: that says nothing of what the files or the key index hold. They are loaded again after a while, and a
-    /// peer is asked only for a state that is damaged here.
+    /// Invariant: such a failure says nothing about the contents of the files or the key index. They are loaded again
+    /// after a backoff, and a state is only requested from a peer if the local one is corrupt.
     pub(crate) fn load_deferred(&mut self) {
         if self.loads.end() {
             self.loads.schedule_retry();
@@ -269,19 +278,19 @@ impl Machine {
 
     pub(super) fn retry_load(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let is_time = self.loads.tick();
-        // A snapshot may have been taken meanwhile. Its own load begins when its install is synced.
+        // A snapshot may have been accepted in the meantime. It starts its own load once its install record is synced.
         if is_time && matches!(self.phase, Phase::Loading) && !consensus.awaits_install() {
             self.load(consensus, cx);
         }
     }
 }
 
-/// A state that comes from a peer.
+/// Receiving a state from a peer.
 impl Machine {
-    /// Takes a peer's offer of a checkpoint.
+    /// Handles a peer's offer of a checkpoint.
     ///
     /// # Errors
-    /// If the offer proves that this replica's log is not the group's.
+    /// Fails if the offer shows that this replica's log has diverged from the group's.
     pub(crate) fn handle_offer(
         &mut self,
         offer: Offer,
@@ -294,15 +303,15 @@ impl Machine {
         self.receiver.handle_offer(offer, &self.phase, &self.loads, consensus, cx)
     }
 
-    /// Each tick: requests again what a peer has not sent.
+    /// Resends any requests for a state or its pieces that a peer hasn't answered. Called on every tick.
     pub(crate) fn tick_transfer(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receiver.tick(&self.phase, consensus, cx);
     }
 
-    /// The received files are verified.
+    /// Continues installing a peer's checkpoint after its received files were verified.
     ///
     /// # Errors
-    /// If the snapshot proves that this replica's log is not the group's.
+    /// Fails if the snapshot shows that this replica's log has diverged from the group's.
     pub(crate) fn verified(
         &mut self,
         staging: StagingId,
@@ -310,7 +319,8 @@ impl Machine {
         consensus: &mut Consensus,
         cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        // Without raft the log stays as it is, so no record has to be synced before the files are switched.
+        // A state that bypasses Raft leaves the log unchanged, so no WAL record has to be synced before the files are
+        // switched.
         if let Some(install) = self.receiver.verified(staging, header, &self.phase, consensus, cx)? {
             self.begin_install(install, consensus);
             self.load(consensus, cx);
@@ -318,7 +328,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The block with an install is synced: the files are switched, and loaded.
+    /// Switches to a snapshot's files and loads them, once its install record is synced to the WAL.
     pub(crate) fn install_synced(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receiver.install_synced(cx);
         self.load(consensus, cx);

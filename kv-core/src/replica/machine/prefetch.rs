@@ -1,14 +1,15 @@
-//! Gathers the old records that the next entry reads. The entry stays unapplied while some are being
-//! [fetched](crate::turn::fetch).
+//! Prefetches the existing records that the next log entry reads. The entry isn't applied while any of them are being
+//! [fetched](crate::turn::fetch) from disk.
 //!
-//! Meanwhile the keys of the entries behind it are fetched too. Otherwise a shard would apply one entry for each read
-//! of the disk.
+//! In the meantime, the keys of later entries are fetched too. Otherwise a shard could only apply one entry per disk
+//! read.
 //!
-//! The state keeps the records, so they go when it is lost. All that is here may outlive a state, and then costs some
-//! needless lookups.
+//! The records are stored in the shard's state, so they are dropped if it is lost. The prefetcher's own bookkeeping may
+//! outlive a state, which only costs a few unnecessary lookups.
 //!
-//! *Not included*: a replica keeps only its share of the node's bytes for answers. Records beyond that are fetched too,
-//! but applying reads them again, and waits if the system's cache has already lost them.
+//! *Limitation*: a replica only keeps records up to its share of the node's response budget. Records beyond that are
+//! still fetched, but are read again when the entry is applied, which blocks if they were already evicted from the OS
+//! page cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,28 +32,29 @@ use crate::{
     },
 };
 
-/// Fetches under way for the entries of one replica. Further keys wait until some are back.
+/// Maximum number of in-flight disk fetches for one replica's entries. Additional keys wait until some fetches
+/// complete.
 const FETCHES_MAX: usize = 256;
-/// Most entries behind the next one whose keys are fetched.
+/// Maximum number of entries after the next one whose keys are fetched in advance.
 const ENTRIES_AHEAD_MAX: u64 = 128;
 
-/// The lookups of one replica's next entry.
+/// Tracks the record lookups that a replica needs before it can apply its next log entry.
 #[derive(Debug, Default)]
 pub(super) struct Prefetcher {
-    /// Keys to look up, the last first, each with its misses so far.
+    /// A stack of keys to look up, each with its number of cache misses so far.
     keys: Vec<(RecordKey, u8)>,
-    /// Those that wait for a fetch.
+    /// Keys that are waiting for a disk fetch, each with its number of cache misses so far.
     missed: BTreeMap<RecordKey, u8>,
-    /// Those that were read, and for which the state had no room.
+    /// Keys whose records were read, but didn't fit in the state's prefetch budget.
     not_kept: BTreeSet<RecordKey>,
-    /// The keys of all fetches under way.
+    /// The keys of all disk fetches in flight.
     fetching: BTreeSet<RecordKey>,
-    /// The last entry whose keys were fetched ahead.
+    /// The index of the last entry whose keys were fetched in advance.
     fetched_ahead: LogIndex,
 }
 
 impl Prefetcher {
-    /// Whether nothing can be done until a fetch is back.
+    /// Returns whether the prefetcher can't make progress until a disk fetch completes.
     pub(super) fn waits(&self) -> bool {
         if self.keys.is_empty() { !self.missed.is_empty() } else { self.fetching.len() >= FETCHES_MAX }
     }
@@ -62,8 +64,8 @@ impl Prefetcher {
         self.keys.extend(self.missed.remove_entry(key));
     }
 
-    /// Gathers the records that the next entry lacks, and returns whether none is left. After a wait there may be more:
-    /// a checkpoint may have taken some out of the memtables.
+    /// Loads the records that the next entry needs, and returns whether all of them are available. More may be missing
+    /// after a wait, because a checkpoint may have moved some out of the memtables.
     #[inline]
     pub(super) fn prefetch(
         &mut self,
@@ -72,8 +74,8 @@ impl Prefetcher {
         consensus: &Consensus,
         cx: &mut Context<'_>,
     ) -> Result<bool, StoreError> {
-        // One record can name further ones: a topic's head names its groups, these name messages, and the sizes of
-        // those decide how many more are dropped. So the search repeats until it finds nothing new.
+        // One record can refer to others: a topic's head lists its groups, the groups refer to messages, and the sizes
+        // of those messages determine how many more are dropped. Repeat until no new keys turn up.
         loop {
             let may_name_more = state.missing_records(commands, |key| self.keys.push((key, 0)))
                 && self.keys.iter().any(|(key, _)| !self.not_kept.contains(key));
@@ -84,7 +86,7 @@ impl Prefetcher {
         }
     }
 
-    /// The entry is applied.
+    /// Clears the per-entry state after the entry was applied.
     #[inline]
     pub(super) fn end(&mut self) {
         if !self.not_kept.is_empty() {
@@ -92,7 +94,8 @@ impl Prefetcher {
         }
     }
 
-    /// Gathers the listed records, as far as they are in memory. Returns whether none is left.
+    /// Loads the queued records that are in memory, and starts disk fetches for the rest. Returns whether none are
+    /// left.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -110,29 +113,31 @@ impl Prefetcher {
         consensus: &Consensus,
         cx: &mut Context<'_>,
     ) -> Result<bool, StoreError> {
-        // Each replica gets an equal share, so that the gathered records of all shards together stay within the bound.
+        // Each replica gets an equal share, so that the prefetched records of all shards together stay within the
+        // limit.
         let bytes_max = cx.settings.answer_bytes_max / cx.budget.replicas();
         while self.fetching.len() < FETCHES_MAX
             && let Some((key, misses)) = self.keys.pop()
         {
             if self.not_kept.contains(&key) {
-                // The state had no room for this record before. Applying reads it again.
+                // This record didn't fit in the budget earlier. It is read again when the entry is applied.
                 continue;
             }
             if self.fetching.contains(&key) {
-                // A fetch of this key is under way, perhaps from `fetch_ahead`. Its end puts the key back on the list.
+                // A fetch for this key is already in flight, possibly from `fetch_ahead`. Its completion requeues the
+                // key.
                 self.missed.entry(key).or_insert(misses);
                 continue;
             }
 
-            // A lookup that keeps missing may wait for the disk. Otherwise a cache that keeps losing the record would
-            // hold the entry up for ever.
+            // A lookup that keeps missing is allowed to block on the disk. Otherwise a cache that keeps evicting the
+            // record would delay the entry forever.
             let may_wait = misses >= KEY_MISSES_MAX && cx.budget.take_shard_wait();
             match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| state.prefetch(tree, &key, bytes_max))? {
                 Ok(0) => {}
                 Ok(not_kept_bytes) => {
-                    // No share bounds the records that are not kept, so the turn's budget bounds the work of reading
-                    // them.
+                    // Records that aren't kept don't count against the replica's share, so limit the work of reading
+                    // them with the turn's budget.
                     self.not_kept.insert(key);
                     cx.budget.take_apply_bytes(not_kept_bytes);
                     if !cx.budget.may_apply() {
@@ -147,7 +152,7 @@ impl Prefetcher {
             }
         }
 
-        // The entry only waits for the disk at this point. The keys of later entries are fetched during the same wait.
+        // The entry is now only waiting for the disk. Use the same wait to fetch the keys of later entries.
         if self.keys.is_empty() && !self.missed.is_empty() {
             self.fetch_ahead(state, consensus, cx);
         }
@@ -163,7 +168,7 @@ impl Prefetcher {
             let entry = consensus.entry(self.fetched_ahead).filter(|entry| entry.kind == EntryKind::Commands);
             let Some(entry) = entry else { continue };
             cx.budget.take_apply_bytes(entry.data.len());
-            // A bad entry is reported when it is the next.
+            // An undecodable entry is ignored here, and reported when it is applied.
             state.missing_records(&decode_batch(&entry.data).unwrap_or_default(), |key| {
                 point!(EntryFetchedAhead);
                 self.fetch(key, consensus, cx);

@@ -1,25 +1,26 @@
-//! A summary of the changes that a history has forgotten: a few spans of keys, each with the place of its last change.
+//! A summary of the changes evicted from a watch history: a few key spans, each with the revision of its last change.
 //!
-//! A watch whose place is older than the history can go on if no forgotten change behind it can have been one of its
-//! keys.
+//! A watch whose position is older than the history can resume if no later evicted change could have affected its keys.
 //!
-//! Invariant: the summary errs only to one side. It may name keys that have not changed, and never misses one that has.
+//! Invariant: the summary may have false positives but never false negatives. It may cover keys that didn't change, but
+//! never misses one that did.
 
 use crate::model::{range::KeyRange, types::Revision};
 
-/// Most spans. At this number the half of them that lie closest to a neighbour are joined with it.
+/// Maximum number of key spans in the summary. At this limit, the closest half of the neighbouring pairs are merged.
 const SPANS_MAX: usize = 32;
-/// Keys that begin with the same so many bytes count as one.
+/// Length in bytes of the key prefix that the summary tracks. Keys that share such a prefix are treated as the same
+/// key.
 const HEAD_BYTES: usize = 64;
 
-/// The beginning of a key, filled up with zeros. A higher key never has a lower head.
+/// A fixed-length key prefix, padded with zeros. It preserves key order: a greater key never has a smaller prefix.
 type Head = [u8; HEAD_BYTES];
 
 #[derive(Debug, Default)]
 pub(super) struct EvictedChanges {
-    /// Up to this revision any key may have changed.
+    /// The revision up to which nothing is known, so that any key may have changed.
     unknown_up_to: Revision,
-    /// Ascending and disjoint.
+    /// The spans of changed keys, sorted and non-overlapping.
     spans: Vec<Span>,
 }
 
@@ -31,12 +32,12 @@ struct Span {
 }
 
 impl EvictedChanges {
-    /// A summary that knows nothing of the changes up to a revision.
+    /// Creates a summary that assumes that any key may have changed up to revision `unknown_up_to`.
     pub(super) fn up_to(unknown_up_to: Revision) -> Self {
         Self { unknown_up_to, spans: Vec::new() }
     }
 
-    /// Notes a change. Places ascend.
+    /// Records an evicted change to `key` at revision `place`. Calls must be in ascending revision order.
     pub(super) fn record(&mut self, key: &[u8], place: Revision) {
         let head = head(key);
         let at = self.spans.partition_point(|span| span.last < head);
@@ -49,9 +50,10 @@ impl EvictedChanges {
         }
     }
 
-    /// Whether a key of the range may have a forgotten change above a revision.
+    /// Returns whether any key in `range` may have an evicted change later than revision `after`.
     pub(super) fn may_have(&self, range: &KeyRange, after: Revision) -> bool {
-        // A head may be shared with keys below the range's end, unless it is that end itself.
+        // The prefix of the range's exclusive end may also belong to keys inside the range, unless it is the whole end
+        // key.
         let is_behind = |first: &Head| {
             range.to.as_ref().is_some_and(|to| {
                 let is_whole = to.len() <= HEAD_BYTES && to.last() != Some(&0);
@@ -63,7 +65,8 @@ impl EvictedChanges {
             || self.spans.iter().any(|span| span.place > after && span.last >= from && !is_behind(&span.first))
     }
 
-    /// Two spans are the closer, the more bytes their ends begin with in common.
+    /// Merges the closest half of the neighbouring spans. Two spans are closer the longer the common prefix of their
+    /// adjacent ends is.
     fn merge_closest(&mut self) {
         let common = |pair: &[Span]| pair[0].last.iter().zip(&pair[1].first).take_while(|(a, b)| a == b).count();
         let mut gaps: Vec<_> = self.spans.windows(2).map(common).zip(0..).collect();
@@ -71,7 +74,7 @@ impl EvictedChanges {
         let mut closed: Vec<usize> = gaps[gaps.len() / 2..].iter().map(|(_, at)| *at).collect();
         closed.sort_unstable();
 
-        // From the back, so that a removal does not shift the positions that are still to be joined.
+        // Merge from the back, so that removals don't shift the positions still to be merged.
         for at in closed.into_iter().rev() {
             let next = self.spans.remove(at + 1);
             let span = &mut self.spans[at];

@@ -1,13 +1,13 @@
-//! The recent changes of a shard's keys, for watches.
+//! The recent changes to a shard's keys, kept for watches.
 //!
-//! The history is in memory, and begins at the checkpoint from which the state was loaded. It shares its bytes with the
-//! entries of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when
-//! a watch needs it. So writes pay for it once an entry.
+//! The history is in memory, and starts at the checkpoint from which the state was loaded. It shares its buffers with
+//! the Raft log entries. For an entry in which every command changed its key, it keeps only the raw data, and decodes
+//! it when a watch needs it. The cost to writes is therefore per entry rather than per change.
 //!
-//! Of the changes that it forgets, it keeps a [summary](evicted). So a watch does not lose its place to changes of
-//! other keys.
+//! It keeps a [summary](evicted) of the changes that it evicts, so that changes to unrelated keys don't make a watch
+//! lose its position.
 //!
-//! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
+//! Invariant: the history contains every change since its start, including deletes, and nothing that wasn't applied.
 
 mod evicted;
 
@@ -26,33 +26,35 @@ use crate::{
     state::{ShardState, record::SplitChild},
 };
 
-/// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they
-/// are the ones that make a history short.
+/// Average change size in bytes at or above which evicted changes are summarized even if nobody is watching. The cost
+/// is small compared with writing them, and large changes are what shortens a history.
 const LARGE_CHANGE_BYTES: u64 = 1_024;
 
-/// The recent changes of one replica.
+/// The recent key changes of one replica, from which watches are served.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// All changes above this revision are kept.
+    /// The start of the history. All changes after this revision are retained.
     since: Revision,
     entries: VecDeque<HistoryEntry>,
     bytes: usize,
-    /// The splits from the history's beginning on.
+    /// The shard splits that happened since the start of the history.
     splits: Vec<SplitChild>,
     evicted: EvictedChanges,
     is_trimmed: bool,
 }
 
-/// The changes of one entry.
+/// The key changes made by one log entry.
 #[derive(Debug)]
 struct HistoryEntry {
-    /// The revision of the last change.
+    /// The revision of the entry's last change.
     last: Revision,
-    /// The entry's data.
+    /// The log entry's encoded commands.
     data: Bytes,
-    /// The changes; none if each command is one.
+    /// The entry's change events. Empty if each command made exactly one change, in which case they are decoded from
+    /// `data`.
     events: Box<[Event]>,
-    /// Bytes of keys and values that come from locks or were computed, and are not in the data.
+    /// Size in bytes of the keys and values that aren't part of `data`, because they came from transaction locks or
+    /// were computed.
     extra_bytes: usize,
 }
 
@@ -63,14 +65,14 @@ impl HistoryEntry {
 }
 
 impl History {
-    /// The history of a state that was just loaded.
+    /// Creates an empty history that starts at the revision of a newly loaded state.
     pub(super) fn new(state: &ShardState) -> Self {
         let since = state.revision();
         let splits = state.header().offshoots.clone();
         Self { since, splits, evicted: EvictedChanges::up_to(since), ..Self::default() }
     }
 
-    /// Records an entry that was applied to a state of the revision `before`.
+    /// Records the changes made by an applied entry. `before` is the state's revision before the entry was applied.
     pub(super) fn record(
         &mut self,
         before: Revision,
@@ -84,17 +86,17 @@ impl History {
 
         let mut events = Vec::new();
         let mut computed_bytes = 0;
-        // If each command is a plain write that changed its key, the entry's data is enough: a watch decodes the events
-        // from it.
+        // If every command is a plain write that changed its key, the entry's data is sufficient, and a watch decodes
+        // the events from it.
         let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
         if !is_one_each {
-            // After a recovery, changes that the lost replicas have reported to watches may be gone.
+            // After a recovery, changes that the lost replicas already delivered to watches may no longer exist.
             if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
                 *self = Self::new(state);
                 return;
             }
 
-            // A watch may still need the changes that a child's keys had before the split, and they are in this
+            // A watch may still need the changes made to a child shard's keys before the split, and those are in this
             // history.
             let header = state.header();
             self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
@@ -102,8 +104,8 @@ impl History {
                 add_events(command, outcome, before, &mut events);
             }
 
-            // Changes that the state has computed, as for topics, stand in no command. They are sorted in by their
-            // places.
+            // Changes computed by the state, for example for topics, don't appear in any command. Merge them in by
+            // their position in the change stream.
             let told = events.len();
             events.extend(state.take_computed().into_iter().map(event_of));
             if events.len() > told {
@@ -112,10 +114,10 @@ impl History {
             }
         }
 
-        // A lock draws a revision, and changes nothing yet.
+        // Taking a lock consumes a revision without changing any key yet.
         if last > before && (is_one_each || !events.is_empty()) {
-            // Most events share their bytes with the entry's data. Only computed ones and the writes of locks take more
-            // memory.
+            // Most events share their bytes with the entry's data. Only computed changes and the writes of locks use
+            // extra memory.
             let extra_bytes = computed_bytes
                 + events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum::<usize>();
             let last = events.last().map_or(last, |event| event.place);
@@ -126,23 +128,23 @@ impl History {
         }
     }
 
-    /// Bytes that it keeps.
+    /// Returns the history's memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The number of revisions that it reaches back from the present one.
+    /// Returns how many revisions the history reaches back from the current `revision`.
     pub(crate) fn depth(&self, revision: Revision) -> u64 {
         revision.0.saturating_sub(self.since.0)
     }
 
-    /// Whether it has met its bound, so that new changes push old ones out.
+    /// Returns whether the history has reached its size limit, so that new changes evict old ones.
     pub(crate) fn is_trimmed(&self) -> bool {
         self.is_trimmed
     }
 
-    /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which
-    /// short changes get only in a replica that is watched.
+    /// Evicts the oldest changes until the history uses at most `bytes_max` bytes. Summarizing evicted changes requires
+    /// decoding them again, so small changes are only summarized if `is_watched` is set.
     pub(crate) fn trim_to(&mut self, bytes_max: usize, is_watched: bool) {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
@@ -150,7 +152,7 @@ impl History {
             self.bytes -= oldest.bytes();
             self.is_trimmed = true;
 
-            // Without a summary any key may have changed, and every watch from before this entry loses its place.
+            // Without a summary, any key may have changed, so every watch that is behind this entry loses its position.
             let is_large = oldest.bytes() as u64 >= LARGE_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
             if is_watched || is_large {
                 events_of(&oldest).iter().for_each(|event| self.evicted.record(event.key.as_bytes(), event.place));
@@ -162,18 +164,19 @@ impl History {
         debug_assert_eq!(self.bytes == 0, self.entries.is_empty(), "the bytes are those of the entries");
         self.splits.retain(|split| split.revision >= self.since);
 
-        // The bound counts only entries, so the queue gives back the room that a burst has left.
+        // The limit doesn't count the queue's spare capacity, so release what a burst left behind.
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
         }
     }
 
-    /// The splits from the history's beginning on.
+    /// Returns the shard splits that happened since the start of the history.
     pub(crate) fn splits(&self) -> &[SplitChild] {
         &self.splits
     }
 
-    /// The kept changes of all keys above a revision, ascending; `None` if some of this range may be forgotten.
+    /// Returns the retained changes to all keys after `revision`, in ascending order. Returns `None` if later changes
+    /// to keys in `range` may have been evicted.
     pub(crate) fn after(&self, revision: Revision, range: &KeyRange) -> Option<impl Iterator<Item = Event> + use<'_>> {
         let entries = self.entries.range(self.entries.partition_point(|kept| kept.last <= revision)..);
         let is_whole = revision >= self.since || !self.evicted.may_have(range, revision);
@@ -186,7 +189,7 @@ fn events_of(kept: &HistoryEntry) -> Vec<Event> {
         return kept.events.to_vec();
     }
 
-    // Each command of this entry has drawn one revision, so the revisions are counted back from the last.
+    // Each command in this entry consumed one revision, so count the revisions back from the last.
     let commands = decode_batch(&kept.data).expect("the entry was decoded when it was applied");
     let revisions = (kept.last.0 + 1 - commands.len() as u64..).map(Revision);
     let event = |(command, revision)| match command {
@@ -204,7 +207,8 @@ fn event_of(Change { key, value, revision, place }: Change) -> Event {
     Event { kind, key, revision, place, value: value.unwrap_or_default() }
 }
 
-/// Adds the changes of a command. An outcome that a session has remembered has an earlier revision, and is none.
+/// Appends the change events for one command to `events`. An outcome replayed from a session has an earlier revision,
+/// and produces no event.
 fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
     if let CommandOutcome::Stepped(stepped) = outcome {
         return events.extend(stepped.changes.iter().cloned().map(event_of));
@@ -229,10 +233,10 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
                 add(&write.key, *revision, Some(value), EventKind::Delete);
             }
             Action::Delete => add(&write.key, *revision, None, EventKind::Delete),
-            // These change no value. Their outcome has the key's revision, which a computed change of this entry may
-            // have given it.
+            // These don't change the value. Their outcome has the key's revision, which may come from a computed change
+            // in this same entry.
             Action::Renew(_) | Action::Persist => {}
-            // Its own outcome is `Incremented`.
+            // An increment is handled below, through its `Incremented` outcome.
             Action::Increment(..) => {}
         },
         (Command::Write(write), CommandOutcome::Incremented { revision, number }) => {

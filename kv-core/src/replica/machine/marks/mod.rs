@@ -1,37 +1,40 @@
-//! The comparison of a shard's replicas: at a *mark*, an entry of the log, all of them freeze their state and compare
-//! its digest. [`super::checkpoints`] explains why, and where this fits into the life of a checkpoint.
+//! Consistency checks between a shard's replicas. At a *mark*, a special log entry, all replicas freeze their state and
+//! compare its digest. [`super::checkpoints`] explains why, and where this fits into the checkpoint lifecycle.
 //!
-//! # How it goes
+//! # How it works
 //!
-//! The leader proposes a mark when a checkpoint is due. A replica that applies it freezes its memtable right there and
-//! has a checkpoint written. A replica that is still busy with the last checkpoint skips the mark, says so, and never
-//! waits. Each tells all others the digests of its newest checkpoints ([`MarkReport`]), again and again until its
-//! newest is confirmed; the others answer with theirs. Each replica judges by itself, so that no verdict depends on a
-//! leader or has to be remembered over a start:
+//! The leader proposes a mark when a checkpoint is due. A replica that applies the mark freezes its memtable at that
+//! point and writes a checkpoint. A replica that is still busy with its previous checkpoint skips the mark and reports
+//! that instead of waiting. Each replica sends the digests of its newest checkpoints to all others ([`MarkReport`]),
+//! repeating this until its newest checkpoint is confirmed, and the others respond with their own digests. Each replica
+//! evaluates the reports independently, so no result depends on a leader or has to survive a restart:
 //!
-//! - *confirmed*: a majority of the voters holds the same digest at one of this replica's checkpoints. Only such a
-//!   checkpoint is given to others, and the log is kept from the newest of them on.
-//! - *against*: a majority of the voters, this replica not counted, holds another digest. This replica gives its state
-//!   up, and takes one of the majority's.
-//! - *split*: a voter holds another digest, and there is no majority either way. Then no replica can say which state is
-//!   right, and this one answers no client until a mark at or above that one is confirmed. A replica that was too busy
-//!   to hold a checkpoint there does the same when others contradict each other.
+//! - *Confirmed*: a quorum of the voters has the same digest as one of this replica's checkpoints. Only confirmed
+//!   checkpoints are sent to other replicas, and the log is retained from the newest one on.
+//! - *Outvoted*: a quorum of the voters, not counting this replica, has a different digest. This replica discards its
+//!   state and fetches the quorum's.
+//! - *Split*: a voter has a different digest, and there is no quorum either way. No replica can determine which state
+//!   is right, so this one serves no clients until a mark at or after that index is confirmed. A replica that was too
+//!   busy to take a checkpoint at that mark does the same if the others contradict each other.
 //!
-//! Voters that have lost their state can't agree, and get none before a checkpoint is confirmed. If they leave no
-//! majority, the agreement of all other voters confirms it: no better witness will ever come.
+//! Voters that lost their state can't agree with anything, and don't get a new state until a checkpoint is confirmed.
+//! If a quorum is impossible without them, the agreement of all other voters confirms the checkpoint, since no better
+//! evidence will ever be available.
 //!
-//! Invariant: a replica gives its state up only if a majority of the voters, itself not counted, holds another one. One
-//! replica that differs shows that a state is wrong, not which.
+//! Invariant: a replica only discards its state if a quorum of the voters, not counting itself, has a different one. A
+//! single differing replica shows that some state is wrong, but not which.
 //!
-//! Invariant: no checkpoint leaves a node, and no log is given up, unless a confirmed checkpoint covers it. The disk
-//! has noted the confirmation first. A replica that forgot it at a restart would have nothing to give to one that lags,
-//! and with a third one gone no majority could ever agree anew.
+//! Invariant: no checkpoint is sent to another node, and no log is truncated, unless a confirmed checkpoint covers it.
+//! The confirmation is recorded on disk first. A replica that lost it in a restart would have nothing to send to a
+//! lagging replica, and with a third replica gone, no quorum could ever agree again.
 //!
-//! Invariant: no replica waits for a mark. A busy one skips it. Reports may be lost, doubled and minutes late.
+//! Invariant: no replica waits for a mark, and a busy replica skips it. Reports may be lost, duplicated or delayed by
+//! minutes.
 //!
-//! If confirmation is late, the leader takes no writes once too much is committed and not confirmed. Marks go on.
+//! If confirmation is delayed, the leader rejects writes once too much is committed but unconfirmed. It keeps proposing
+//! marks.
 //!
-//! [`reports`] says why the verdicts are right, and where they can't be.
+//! [`reports`] explains why these results are correct, and in which cases they can't be.
 
 mod reports;
 
@@ -49,75 +52,79 @@ use crate::{
     },
 };
 
-/// Ticks after which a replica whose newest checkpoint is not confirmed reports to the others again, or a follower
-/// requests another mark.
+/// Number of ticks after which a replica resends its digest report while its newest checkpoint is unconfirmed, or a
+/// follower repeats its request for a checkpoint mark.
 const RESEND_TICKS: u64 = 20;
-/// Ticks for which the leader waits with the next mark for replicas that answer heartbeats but have not reported on the
-/// last mark.
+/// Maximum number of ticks that the leader delays the next checkpoint mark for replicas that respond to heartbeats but
+/// haven't reported on the previous mark.
 const REPORT_TIMEOUT_TICKS: u64 = 100;
-/// Ticks after which a mark that was proposed and did not come is given up.
+/// Number of ticks after which a proposed checkpoint mark that was never applied is considered lost.
 const MARK_TIMEOUT_TICKS: u64 = 40;
-/// Least ticks between two marks.
+/// Minimum number of ticks between two checkpoint marks.
 const MARK_INTERVAL_TICKS_MIN: u64 = 2;
 
-/// Ticks until the first further mark in a dispute; each next one takes twice as long, up to this many times. A further
-/// mark would say nothing new unless a voter that answers has not reported yet.
+/// Number of ticks before the first extra checkpoint mark during a digest dispute. The delay doubles for each later
+/// mark, up to `DISPUTE_DOUBLINGS_MAX` times. An extra mark is only useful if a responsive voter hasn't reported yet.
 const DISPUTE_TICKS: u64 = 40;
 const DISPUTE_DOUBLINGS_MAX: u32 = 8;
-/// A replica that has not requested a state for so many microseconds may have got one. It sends one request a second.
+/// How long a replica's request for a state is remembered, in microseconds. A replica without a state repeats its
+/// request every second, so after this long it may have obtained one.
 const STATE_REQUEST_AGE_MICROS_MAX: u64 = 20_000_000;
-/// Entries that are committed and not confirmed may take so many times the bytes that are kept for followers; past it
-/// the leader takes no writes.
+/// Limit on the size of committed but unconfirmed entries, as a multiple of `checkpoint_log_bytes_max`. Beyond it, the
+/// leader rejects writes.
 const UNCONFIRMED_FACTOR_MAX: usize = 4;
 
-/// A number that is at most so far behind the last one of the same sender belongs to an overtaken report.
+/// A digest report is stale if its number is less than this far behind the latest number from the same sender.
 const STALE_REPORT_WINDOW: u64 = 1 << 32;
 
-/// A replica's part in the comparison: the digests that it knows, and the timers by which it requests marks and
-/// reports.
+/// A replica's state for comparing checkpoint digests: the known digests, and the timers for requesting marks and
+/// sending reports.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     reports: Reports,
-    /// The last mark that this replica was too busy for.
+    /// The log index of the last checkpoint mark that this replica skipped because it was busy.
     skipped: LogIndex,
-    /// The newest checkpoint that is being noted on the disk as confirmed.
+    /// The log index of the newest checkpoint whose confirmation is being written to disk.
     persisting: Option<LogIndex>,
-    /// The newest mark at which digests contradict each other, while no majority confirms it or a newer one.
+    /// The log index of the newest mark with contradicting digests, until a quorum confirms a checkpoint at or after
+    /// it.
     disputed: Option<LogIndex>,
-    /// Marks requested in this dispute.
+    /// Number of extra checkpoint marks requested during the current dispute.
     dispute_marks: u32,
-    /// Ticks since a mark was proposed that is not applied yet.
+    /// Number of ticks since a checkpoint mark was proposed, or `None` if no mark is waiting to be applied.
     outstanding_ticks: Option<u64>,
-    /// Ticks since the last mark was applied.
+    /// Number of ticks since the last checkpoint mark was applied.
     since_mark_ticks: u64,
-    /// Ticks since this replica last reported to the others.
+    /// Number of ticks since this replica last sent its digest report to the other replicas.
     since_report_ticks: u64,
-    /// Ticks since it last requested a mark from the leader.
+    /// Number of ticks since this replica last requested a checkpoint mark from the leader.
     since_request_ticks: u64,
-    /// Ticks until the leader grants another replica's request for a mark again.
+    /// Number of ticks until the leader grants another follower request for a checkpoint mark.
     request_cooldown_ticks: u64,
 
-    /// The committed entries above the confirmed checkpoint have too many bytes.
+    /// Whether the committed entries after the confirmed checkpoint have reached their size limit.
     is_unconfirmed_full: bool,
-    /// The same for the lower bound of bulk writes.
+    /// Whether the committed entries after the confirmed checkpoint have reached the lower size limit that applies to
+    /// bulk writes.
     is_full_for_bulk: bool,
-    /// The leader takes part in the cut of a backup, which proposes the next mark.
+    /// Whether regular checkpoint marks are suspended because the leader is taking part in a backup cut, which proposes
+    /// the next mark.
     pub(crate) is_paused: bool,
 }
 
-/// A majority of the voters holds another state than this replica.
+/// Error returned when a quorum of the voters has a different state than this replica.
 pub(super) struct Outvoted;
 
-/// What another replica's report has brought.
+/// The result of handling another replica's checkpoint digest report.
 pub(super) enum ReportOutcome {
-    /// It was refused, or a later one has overtaken it.
+    /// The report was rejected as invalid, or is older than one already received.
     Ignored,
     Digests,
-    /// Digests, and a request for a mark that this leader grants.
+    /// The report's digests were recorded, and this leader granted its request for a checkpoint mark.
     WantsMark,
 }
 
-/// What a report requests from its receiver.
+/// What a checkpoint digest report asks its receiver to do.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     Nothing,
@@ -126,7 +133,7 @@ enum ReportRequest {
 }
 
 impl Marks {
-    /// Counts ticks in which nothing was to be done.
+    /// Advances the timers by `ticks`, without doing any other work.
     pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.since_mark_ticks += ticks;
         self.since_report_ticks += ticks;
@@ -134,22 +141,23 @@ impl Marks {
         self.request_cooldown_ticks = self.request_cooldown_ticks.saturating_sub(ticks);
     }
 
-    /// Whether replicas hold different states, and no majority agrees on one.
+    /// Returns whether the replicas have different states and no quorum agrees on one.
     pub(super) fn is_disputed(&self) -> bool {
         self.disputed.is_some()
     }
 
-    /// Whether a voter's last report contradicts this replica.
+    /// Returns whether the latest digest report from `voter` contradicts this replica's state.
     pub(super) fn is_contradicted_by(&self, voter: ReplicaId) -> bool {
         self.reports.is_contradicted_by(voter)
     }
 
-    /// Whether the leader must take no writes until a mark is confirmed.
+    /// Returns whether so much is committed but unconfirmed that the leader must reject writes until a checkpoint is
+    /// confirmed.
     pub(crate) fn is_unconfirmed_full(&self) -> bool {
         self.is_unconfirmed_full
     }
 
-    /// Forgets the checkpoints of a state that is lost. The reports of others stay true.
+    /// Clears this replica's own checkpoints after its state was lost. The other replicas' reports remain valid.
     pub(super) fn lose_state(&mut self) {
         self.reports.own.clear();
         self.persisting = None;
@@ -157,13 +165,14 @@ impl Marks {
         self.outstanding_ticks = None;
     }
 
-    /// Notes that the replica has applied a mark.
+    /// Records that the replica applied a checkpoint mark.
     pub(super) fn record_applied(&mut self) {
         self.outstanding_ticks = None;
         self.since_mark_ticks = 0;
     }
 
-    /// Tells the others that this replica makes no checkpoint at a mark, so that the leader does not wait for it.
+    /// Notifies the other replicas that this replica takes no checkpoint at the mark at `index`, so that the leader
+    /// doesn't wait for it.
     pub(super) fn skip(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(MarkSkipped);
         self.skipped = index;
@@ -171,44 +180,46 @@ impl Marks {
         self.report_to_all(ReportRequest::Nothing, consensus, cx);
     }
 
-    /// Adds a durable checkpoint of this replica.
+    /// Records one of this replica's durable checkpoints, along with its digest.
     pub(super) fn add_checkpoint(&mut self, boundary: Boundary, digest: Digest, consensus: &Consensus) {
         self.reports.own.push_back(OwnCheckpoint { boundary, digest });
-        // Reports are short. But a checkpoint that is confirmed, being noted or disputed must stay in them, since other
-        // replicas may still need its digest for their verdicts.
+        // Reports have a limited size. A checkpoint that is confirmed, being persisted as confirmed, or disputed must
+        // stay in them, because other replicas may still need its digest for their comparisons.
         self.reports.evict_oldest([consensus.confirmed_checkpoint(), self.persisting, self.disputed]);
     }
 
-    /// Notes the checkpoint that a load has found confirmed on the disk.
+    /// Records the checkpoint that was marked as confirmed on disk when the state was loaded.
     pub(super) fn restore_confirmed(&mut self, confirmed: Option<LogIndex>) {
         self.persisting = confirmed;
     }
 
-    /// The disk has noted a confirmation. Returns the checkpoint's place, if it is still held here.
+    /// Records that the confirmation of the checkpoint at `index` was written to disk. Returns the checkpoint's log
+    /// boundary, if it is still tracked.
     pub(super) fn finish_persisting(&mut self, index: LogIndex) -> Option<Boundary> {
         self.persisting = self.persisting.filter(|noting| *noting > index);
         self.reports.own_at(index).map(|own| own.boundary.clone())
     }
 
-    /// Notes that another replica has requested a state.
+    /// Records that the replica `asker` requested a state, which indicates that it has none.
     pub(super) fn record_state_request(&mut self, asker: ReplicaId, steady: Time) {
         self.reports.state_requests.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last =
             steady;
     }
 
-    /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
+    /// Periodically requests the other replicas' digest reports. The report that would resolve a doubt about a voter's
+    /// state is only sent once, and may be lost.
     pub(crate) fn request_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_report_ticks >= RESEND_TICKS {
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
     }
 
-    /// Whether no majority agrees with the newest checkpoint yet.
+    /// Returns whether this replica's newest checkpoint hasn't been confirmed by a quorum yet.
     fn is_newest_unconfirmed(&self, consensus: &Consensus) -> bool {
         self.reports.newest().is_some_and(|newest| consensus.confirmed_checkpoint() < Some(newest))
     }
 
-    /// Takes another replica's report, and answers it if that is requested.
+    /// Stores another replica's checkpoint digest report, and responds with this replica's own if requested.
     pub(super) fn take_report(
         &mut self,
         from: NodeId,
@@ -230,8 +241,8 @@ impl Marks {
             return ReportOutcome::Ignored;
         };
 
-        // Report numbers count up from a random one at each start of a node. So a number far away is from another
-        // start, and a number close behind is from a report that a newer one has overtaken.
+        // Report numbers count up from a random value chosen at node startup. A distant number therefore comes from a
+        // different run of the node, and a slightly lower one belongs to a stale report.
         let is_stale = |known: &Report| known.number.wrapping_sub(number) < STALE_REPORT_WINDOW;
         if self.reports.others.get(&sender).is_some_and(is_stale) {
             return ReportOutcome::Ignored;
@@ -239,7 +250,7 @@ impl Marks {
 
         let newest = self.reports.newest();
         if !checkpoints.is_empty() {
-            // A replica that reports a checkpoint has a state again, so its agreement is needed again.
+            // A replica that reports a checkpoint has a state again, so its agreement is required again.
             self.reports.state_requests.remove(&sender);
         }
         let before = self.reports.others.insert(sender, Report { number, checkpoints, skipped });
@@ -248,11 +259,13 @@ impl Marks {
         if before.as_ref().map(reach) != Some(reach(report))
             && newest.is_some_and(|newest| report.digest_at(newest).is_none())
         {
-            // A voter that has not reported on the newest checkpoint answers again: a dispute may soon be over.
+            // A voter that hasn't reported on the newest checkpoint is making progress again, so a dispute may be
+            // resolved soon. Reset the backoff.
             self.dispute_marks = 0;
         }
 
-        // A peer that floods the leader with requests gets few more marks than an honest one.
+        // The cooldown keeps a peer that floods the leader with requests from getting many more marks than a correct
+        // peer.
         let grants_mark = wants_mark
             && consensus.leads()
             && self.request_cooldown_ticks == 0
@@ -261,27 +274,28 @@ impl Marks {
             self.request_cooldown_ticks = RESEND_TICKS / 2;
         }
 
-        // A replica without checkpoints has nothing to tell. It reports by itself once it has loaded a state.
+        // A replica without checkpoints has nothing to report. It sends a report automatically once it has loaded a
+        // state.
         if wants_answer && !self.reports.own.is_empty() {
             self.report_to(from, ReportRequest::Nothing, consensus, cx);
         }
         if grants_mark { ReportOutcome::WantsMark } else { ReportOutcome::Digests }
     }
 
-    /// Compares this replica's checkpoints with all reports, the newest first.
+    /// Compares this replica's checkpoint digests with all received reports, starting with the newest checkpoint.
     ///
     /// # Errors
-    /// If a majority holds another state.
+    /// Fails if a quorum of the voters has a different state than this replica.
     pub(super) fn compare(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> Result<(), Outvoted> {
         let configuration = consensus.configuration();
-        // A majority agreed at this index, so that the state was right there, whatever was reported of earlier
+        // A quorum agreed at this index, so the state was correct there regardless of any reports about earlier
         // checkpoints.
         let known = consensus.confirmed_checkpoint();
         let mut confirmed = known;
         let mut split = None;
         let is_news = |own: &&OwnCheckpoint| Some(own.boundary.index) > known;
 
-        // Newest first: agreement on a later state settles all earlier ones.
+        // Check the newest first, because agreement on a later state settles all earlier ones.
         for own in self.reports.own.iter().rev().take_while(is_news) {
             match self.reports.agreement(own, consensus.id(), configuration) {
                 Agreement::Undecided => {}
@@ -303,11 +317,11 @@ impl Marks {
             }
         }
 
-        // A replica that has skipped a mark has no digest there, but can still see that the others disagree.
+        // A replica that skipped a mark has no digest for it, but can still detect that the others disagree.
         let contested = self.reports.contested_above(confirmed, consensus.id(), configuration);
 
-        // A dispute stays until a checkpoint at or above it is confirmed. The replica that contradicted may have taken
-        // another state over or be gone, but that proves neither side right.
+        // A dispute lasts until a checkpoint at or after its index is confirmed. The contradicting replica may have
+        // replaced its state or be gone, but that doesn't establish which side was right.
         let unsettled = self.disputed.filter(|index| Some(*index) > confirmed);
         self.set_disputed(split.max(contested).max(unsettled), consensus, cx);
         debug_assert!(
@@ -315,7 +329,7 @@ impl Marks {
             "a confirmation ends every dispute at or below it"
         );
 
-        // The agreement counts only once it is on the disk. `confirmation_persisted` goes on from there.
+        // The agreement only counts once it is on disk. `confirmation_persisted` continues from there.
         if known.max(self.persisting) < confirmed {
             self.persisting = confirmed;
             self.persist_confirmation(consensus, cx);
@@ -340,13 +354,13 @@ impl Marks {
         self.disputed = disputed;
     }
 
-    /// The nodes that are known to hold a checkpoint at an index, with its digest.
+    /// Returns the nodes whose voters are known to have a checkpoint at `index`, each with its digest.
     fn holders(&self, index: LogIndex, consensus: &Consensus) -> Vec<(NodeId, Digest)> {
         let held = self.reports.held_at(index, consensus.id(), consensus.configuration());
         held.into_iter().filter_map(|(voter, digest)| Some((consensus.node_of(voter)?, digest))).collect()
     }
 
-    /// Has it noted on the disk that a checkpoint is confirmed.
+    /// Starts a job that records on disk that the checkpoint in `persisting` is confirmed.
     fn persist_confirmation(&self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(own) = self.persisting.and_then(|index| self.reports.own_at(index)) {
             let shard = consensus.shard();
@@ -357,14 +371,14 @@ impl Marks {
         }
     }
 
-    /// Reports a checkpoint that was just made. Called after [`Self::compare`]: if the last report that was lacking has
-    /// come, there is nothing to request any more.
+    /// Sends a digest report after a checkpoint was written. Called after [`Self::compare`], so that no responses are
+    /// requested if the checkpoint is already confirmed.
     pub(crate) fn report_checkpoint(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let wants = if self.is_newest_unconfirmed(consensus) { ReportRequest::Answer } else { ReportRequest::Nothing };
         self.report_to_all(wants, consensus, cx);
     }
 
-    /// Reports the checkpoints of a state that was just loaded, and requests the reports of the others.
+    /// Sends a digest report for a newly loaded state, and requests the other replicas' reports.
     pub(super) fn report_loaded(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.report_to_all(ReportRequest::Answer, consensus, cx);
     }
@@ -387,7 +401,7 @@ impl Marks {
         cx.send(to, PeerMessage::Marks { shard: consensus.shard(), report });
     }
 
-    /// Whether a tick would only count.
+    /// Returns whether no mark, confirmation or dispute is pending, so that a tick would only advance counters.
     pub(super) fn is_quiescent(&self, consensus: &Consensus) -> bool {
         !self.is_unconfirmed_full
             && self.disputed.is_none()
@@ -396,21 +410,22 @@ impl Marks {
             && !self.is_newest_unconfirmed(consensus)
     }
 
-    /// Each tick: reports again where no answer came, and says whether a further mark may end a dispute.
+    /// Advances the timers and resends unanswered digest reports. Called on every tick. Returns whether another
+    /// checkpoint mark should be requested to resolve a dispute.
     pub(super) fn tick(&mut self, is_disputed: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         self.advance_ticks(1);
         self.reports
             .state_requests
             .retain(|_, asking| cx.steady.micros_since(asking.last) < STATE_REQUEST_AGE_MICROS_MAX);
 
-        // A proposed mark can be lost, for example with the leadership. Without a timeout it would block all further
+        // A proposed mark can be lost, for example on a leader change. Without a timeout, it would block all later
         // marks.
         let outstanding_ticks = self.outstanding_ticks.map(|ticks| ticks + 1);
         self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < MARK_TIMEOUT_TICKS);
 
-        // Reports can be lost, so they are repeated until the newest checkpoint is confirmed.
+        // Reports can be lost, so resend them until the newest checkpoint is confirmed.
         if self.since_report_ticks >= RESEND_TICKS && self.is_newest_unconfirmed(consensus) {
-            // The disk may have had no room to note the confirmation.
+            // Retry, because the disk may have been too full to record the confirmation.
             self.persist_confirmation(consensus, cx);
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
@@ -420,7 +435,8 @@ impl Marks {
         self.is_full_for_bulk =
             has_unconfirmed_bytes(WriteClass::Bulk.bound(bytes_max), consensus.applicable_index(), consensus);
 
-        // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
+        // Each extra mark during a dispute costs every replica a checkpoint and may not resolve anything, so back off
+        // exponentially.
         let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
         let has_paused = self.since_mark_ticks.min(self.since_request_ticks) >= pause_ticks;
         let wants_mark = is_disputed && has_paused && self.expects_more_reports(consensus);
@@ -428,15 +444,17 @@ impl Marks {
         wants_mark
     }
 
-    /// Whether a leader that holds writes back, since too much is committed and not confirmed, should try a further mark.
-    /// Replicas may each have made a checkpoint of their own, without a mark and at another index: then nothing is left
-    /// to confirm, and with no writes coming nothing else would be due for a mark until the next periodic one.
+    /// Returns whether a leader that is rejecting writes because too much is committed but unconfirmed should propose
+    /// another checkpoint mark.
+    ///
+    /// The replicas may each have taken a checkpoint without a mark, at different indexes. There is then nothing to
+    /// confirm and, with no writes being accepted, no mark would be due until the next periodic checkpoint.
     pub(super) fn blocks_writes(&self, consensus: &Consensus) -> bool {
         self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
-    /// Whether a voter that has not reported on the newest checkpoint here may yet do so, this replica included. Only
-    /// the leader knows which voters answer.
+    /// Returns whether any voter, including this replica, may still report a digest that is missing for the newest
+    /// checkpoint or disputed mark. Only the leader knows which voters are responsive.
     fn expects_more_reports(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest() else { return true };
         let answers = |voter: &ReplicaId| !consensus.leads() || consensus.is_recently_active(*voter);
@@ -446,10 +464,12 @@ impl Marks {
         self.disputed > Some(newest) || others.any(|voter| answers(&voter) && !has_reported(&voter))
     }
 
-    /// True if this leader must propose a mark. A follower requests one from the leader.
+    /// Requests a checkpoint mark. On the leader, returns `true` if it must propose one now. A follower sends a request
+    /// to the leader and returns `false`.
     pub(super) fn request_mark(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         if consensus.leads() {
-            // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
+            // Unless memory is full, wait for slow replicas before the next mark. Otherwise they would skip every
+            // second one.
             let may_propose = !consensus.is_transferring_leadership()
                 && !self.is_paused
                 && self.outstanding_ticks.is_none()
@@ -470,13 +490,13 @@ impl Marks {
         false
     }
 
-    /// Whether the newest checkpoint is confirmed, or no further report on it is worth a wait.
+    /// Returns whether the newest checkpoint is confirmed, or no outstanding digest report for it is worth waiting for.
     pub(crate) fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest().filter(|_| self.is_newest_unconfirmed(consensus)) else {
             return true;
         };
 
-        // A voter that does not even answer heartbeats is not waited for.
+        // Don't wait for a voter that doesn't even respond to heartbeats.
         let is_awaited = |voter: ReplicaId| {
             voter != consensus.id()
                 && consensus.is_recently_active(voter)
@@ -486,16 +506,17 @@ impl Marks {
     }
 }
 
-/// Whether the unconfirmed entries, with so many bytes that will follow them, are below their bound for bulk writes.
+/// Returns whether the entries after the confirmed checkpoint, plus `unproposed` bytes still to be proposed, are below
+/// the size limit for bulk writes.
 pub(super) fn has_budget_for_bulk(unproposed: usize, consensus: &Consensus, settings: &Settings) -> bool {
     let bytes_max = WriteClass::Bulk.bound(UNCONFIRMED_FACTOR_MAX * settings.checkpoint_log_bytes_max());
     !has_unconfirmed_bytes(bytes_max.saturating_sub(unproposed), consensus.last_index(), consensus)
 }
 
-/// Whether the unconfirmed entries up to an index have so many bytes.
+/// Returns whether the entries after the confirmed checkpoint, up to index `up_to`, total at least `bytes` bytes.
 fn has_unconfirmed_bytes(bytes: usize, up_to: LogIndex, consensus: &Consensus) -> bool {
     let log = consensus.log();
-    // Most often all that is kept is less: then nothing has to be counted.
+    // The whole retained log is usually smaller than that, which avoids summing the entries.
     log.bytes() >= bytes && {
         let confirmed = consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed));
         log.bytes_up_to(up_to).saturating_sub(confirmed) >= bytes

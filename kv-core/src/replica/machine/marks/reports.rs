@@ -1,33 +1,35 @@
-//! The reports of a shard's replicas on their checkpoints, and the verdicts that follow from them.
+//! The checkpoint digest reports of a shard's replicas, and the conclusions drawn from them.
 //!
-//! Verdicts are pure functions of the reports, the same at every replica. The actions that a replica takes on them are
-//! told in [`super`].
+//! The conclusions are pure functions of the reports, so they are the same on every replica. [`super`] describes how a
+//! replica acts on them.
 //!
-//! # Why it holds
+//! # Why this is correct
 //!
-//! - A report is a fact about the past: at this index that replica held this digest. Reports that are late, doubled or
-//!   lost can delay a verdict, not turn it. A replica whose state was replaced reports what it holds now, under a
-//!   higher number; an older report that comes later is dropped.
-//! - A checkpoint is made of applied entries, which are committed: a mark that another leader overwrites froze nothing.
-//! - A state that a replica took over from another was confirmed before, so that counting the copy confirms no wrong
-//!   state. A wrong leader has only right checkpoints to give, and the log above them: a follower that takes them
-//!   becomes right, and outvotes it.
-//! - Two marks may be in flight; a replica busy with the first skips the second. The leader waits with the next until
-//!   the replicas that answer have answered, so that slow replicas don't take turns at different marks, none with a
-//!   majority.
+//! - A report states a fact about the past: that replica had this digest at this index. Delayed, duplicated or lost
+//!   reports can postpone a conclusion, but can't change it. A replica whose state was replaced reports its new digests
+//!   under a higher report number, and an older report that arrives later is dropped.
+//! - A checkpoint only contains applied entries, which are committed. A mark that is overwritten by another leader
+//!   never produced a checkpoint.
+//! - A state that a replica copied from another was already confirmed, so counting the copy can't confirm a wrong
+//!   state. A leader with a wrong state can only send correct checkpoints and the log after them. A follower that
+//!   receives those ends up with the correct state, and outvotes the leader.
+//! - Two marks may be in flight, and a replica that is busy with the first skips the second. The leader delays the next
+//!   mark until all responsive replicas have reported, so that slow replicas don't alternate between different marks
+//!   without any reaching a quorum.
 //!
 //! # Caveats
 //!
-//! Where a majority is wrong, no replica can know which state is right.
+//! If a majority of the replicas is wrong, no replica can determine which state is right.
 //!
-//! A dispute does not end if it stands at an index that no honest replica has reached. Two voters must lie for that,
-//! each in its own name and not the same (a single one contradicts nobody where no honest one holds a checkpoint), and
-//! stop a shard of five that their three honest peers could otherwise run. A replica can't tell it from an honest
-//! dispute by its own log: a replica that lags has less than others froze, and so has a leader that has committed in
-//! its term and was deposed since without knowing. Only an index that a leader has proven after the reports came, by a
-//! round of its own, lies above every honest mark. That proof would have to reach the followers too, each of which
-//! judges by itself, and it would guard against voters that can do far worse, as vote twice. Restarting the honest
-//! replicas, with the liars gone, ends such a dispute.
+//! A dispute never ends if it is at an index that no correct replica has reached. That takes two malicious voters that
+//! each report a different digest under their own identity (a single one contradicts nobody at an index where no
+//! correct replica has a checkpoint). They can then halt a five-replica shard that the three correct replicas could
+//! otherwise run. A replica can't use its own log to distinguish this from a real dispute, because a lagging replica
+//! has fewer entries than the others checkpointed, as does a leader that committed in its term and was since deposed
+//! without knowing. Only an index that a leader confirms with its own ReadIndex round after the reports arrived is
+//! guaranteed to be above every real mark. That confirmation would also have to reach the followers, which each decide
+//! independently, and it would only guard against voters that can already do far worse, such as voting twice.
+//! Restarting the correct replicas once the malicious ones are gone ends such a dispute.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -40,17 +42,18 @@ use crate::{
     turn::message::{MarkDigest, REPORTED_MARKS_MAX},
 };
 
-/// A voter that requests a state for so many microseconds has none. One late request proves nothing.
+/// How long a voter must keep requesting a state before it is considered to have none, in microseconds. A single
+/// request may just have been delayed.
 const STATELESS_MICROS: u64 = 5_000_000;
 
-/// The digests of a shard's checkpoints, as far as one replica knows them.
+/// The checkpoint digests of a shard's replicas, as known to one replica.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// This replica's checkpoints, the newest last; at most [`REPORTED_MARKS_MAX`].
+    /// This replica's own checkpoints, oldest first. Holds at most [`REPORTED_MARKS_MAX`].
     pub(super) own: VecDeque<OwnCheckpoint>,
-    /// The last report of each other replica.
+    /// The latest digest report from each other replica.
     pub(super) others: BTreeMap<ReplicaId, Report>,
-    /// Replicas that have requested a state, and reported no checkpoint since.
+    /// Replicas that requested a state and haven't reported a checkpoint since.
     pub(super) state_requests: BTreeMap<ReplicaId, StateRequestTimes>,
 }
 
@@ -60,7 +63,7 @@ pub(super) struct OwnCheckpoint {
     pub(super) digest: Digest,
 }
 
-/// When a replica requested a state first, and when last.
+/// The times of a replica's first and most recent request for a state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StateRequestTimes {
     pub(super) first: Time,
@@ -79,37 +82,38 @@ impl Report {
         self.checkpoints.iter().find(|mark| mark.index == index).map(|mark| mark.digest)
     }
 
-    /// Whether its replica has reported on this mark, or skipped it.
+    /// Returns whether the sender has checkpointed or skipped the mark at `index`, or a later one.
     pub(super) fn has_answered(&self, index: LogIndex) -> bool {
         self.skipped >= index || self.checkpoints.last().is_some_and(|mark| mark.index >= index)
     }
 }
 
-/// The verdict of the reports on one checkpoint of this replica's.
+/// The result of comparing one of this replica's checkpoints with the other voters' digests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Agreement {
-    /// No voter contradicts, but those that agree are no majority yet.
+    /// No voter contradicts the digest, but those that agree don't form a quorum yet.
     Undecided,
-    /// A majority of the voters agrees.
+    /// A quorum of the voters has the same digest, or all voters that have a state do.
     Confirmed,
-    /// A voter contradicts, and there is no majority either way.
+    /// A voter has a different digest, and there is no quorum either way.
     Split,
-    /// A majority of the voters, this replica not counted, agrees on another digest.
+    /// A quorum of the voters, not counting this replica, agrees on the given different digest.
     Outvoted(Digest),
 }
 
 impl Reports {
-    /// The index of this replica's newest checkpoint.
+    /// Returns the log index of this replica's newest checkpoint.
     pub(super) fn newest(&self) -> Option<LogIndex> {
         self.own.back().map(|own| own.boundary.index)
     }
 
-    /// This replica's checkpoint at an index.
+    /// Returns this replica's checkpoint at `index`, if it is still tracked.
     pub(super) fn own_at(&self, index: LogIndex) -> Option<&OwnCheckpoint> {
         self.own.iter().find(|own| own.boundary.index == index)
     }
 
-    /// In a joint configuration a majority of each half of the voters is needed.
+    /// Compares one of this replica's checkpoints with the digests that the other voters reported. A joint
+    /// configuration requires a quorum of both the old and the new voters.
     pub(super) fn agreement(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
         let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.boundary.index));
         let others: BTreeSet<Digest> = configuration
@@ -121,13 +125,14 @@ impl Reports {
 
         let is_against =
             |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
-        // One replica that differs shows that a state is wrong, not which. Only a majority of the others does.
+        // A single differing replica shows that some state is wrong, but not which. Only a quorum of the others can
+        // show that.
         if let Some(digest) = others.iter().find(is_against) {
             return Agreement::Outvoted(*digest);
         }
 
         let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
-        // Voters without a state get none before a checkpoint is confirmed. To wait for them would be to wait for ever.
+        // Voters without a state don't get one until a checkpoint is confirmed, so waiting for them would deadlock.
         let is_undisputed =
             others.is_empty() && configuration.all_voters().all(|voter| agrees(voter) || self.has_no_state(voter));
         if configuration.is_majority(agrees) || is_undisputed {
@@ -139,18 +144,19 @@ impl Reports {
         }
     }
 
-    /// Whether a replica has requested a state for so long that it has none.
+    /// Returns whether the replica `other` has been requesting a state for long enough to conclude that it has none.
     fn has_no_state(&self, other: ReplicaId) -> bool {
         self.state_requests.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
     }
 
-    /// Whether another replica has reported another digest for the newest checkpoint that both hold.
+    /// Returns whether the replica `other` reported a different digest for the newest checkpoint that both replicas
+    /// have.
     pub(super) fn is_contradicted_by(&self, other: ReplicaId) -> bool {
         let Some(report) = self.others.get(&other) else { return false };
         self.own.iter().rev().find_map(|own| Some(report.digest_at(own.boundary.index)? != own.digest)) == Some(true)
     }
 
-    /// The voters that are known to hold a checkpoint at an index, with its digest.
+    /// Returns the voters that are known to have a checkpoint at `index`, each with its digest.
     pub(super) fn held_at(
         &self,
         index: LogIndex,
@@ -163,8 +169,8 @@ impl Reports {
         configuration.all_voters().filter_map(|voter| Some((voter, of(&voter)?))).collect()
     }
 
-    /// The newest index above this one at which this replica holds nothing and others contradict each other, none of
-    /// them a majority.
+    /// Returns the highest reported index after `above` at which the voters' digests conflict and none has a quorum.
+    /// This includes indexes at which this replica has no checkpoint.
     pub(super) fn contested_above(
         &self,
         above: Option<LogIndex>,
@@ -182,7 +188,7 @@ impl Reports {
         told.filter(is_news).filter(is_contested).max()
     }
 
-    /// Keeps the newest checkpoints, and those at the indexes `kept`.
+    /// Evicts this replica's oldest checkpoints until the rest fit in a report, sparing those at the indexes in `kept`.
     pub(super) fn evict_oldest(&mut self, kept: [Option<LogIndex>; 3]) {
         while self.own.len() > REPORTED_MARKS_MAX {
             let oldest = self.own.iter().position(|own| !kept.contains(&Some(own.boundary.index)));
@@ -190,7 +196,7 @@ impl Reports {
         }
     }
 
-    /// The digests to report to other replicas.
+    /// Returns this replica's checkpoint digests, for reporting to the other replicas.
     pub(super) fn own_digests(&self) -> Vec<MarkDigest> {
         debug_assert!(self.own.len() <= REPORTED_MARKS_MAX, "other replicas refuse a longer report");
         self.own.iter().map(|own| MarkDigest { index: own.boundary.index, digest: own.digest }).collect()
