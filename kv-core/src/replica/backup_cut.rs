@@ -232,7 +232,7 @@ impl Replica {
             && (backup.mark, backup.term) == (Some(state.index), state.term)
         {
             backup.marked = Some(state);
-            // There may be no further entry to carry the commit index, and followers only start their checkpoints once
+            // There may be no later entry to carry the commit index, and followers only start their checkpoints once
             // they know that the mark is committed.
             self.consensus.broadcast_commit();
         }

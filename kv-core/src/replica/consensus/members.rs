@@ -413,7 +413,7 @@ mod tests {
         Plan { number: MapVersion(5), replicas, others: Vec::new() }
     }
 
-    /// Runs a membership change plan until no further step is possible, and returns the resulting configuration and the
+    /// Runs a membership change plan until it completes or has to wait, and returns the resulting configuration and the
     /// steps taken. All replicas except `silent` are ready immediately, and the first responsive voter starts as the
     /// leader.
     fn carry_out(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
