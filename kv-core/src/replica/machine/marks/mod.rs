@@ -151,8 +151,8 @@ impl Marks {
         self.reports.is_contradicted_by(voter)
     }
 
-    /// Returns whether so much is committed but unconfirmed that the leader must reject writes until a checkpoint is
-    /// confirmed.
+    /// Returns whether the committed but unconfirmed entries have reached their size limit, in which case the leader
+    /// must reject writes until a checkpoint is confirmed.
     pub(crate) fn is_unconfirmed_full(&self) -> bool {
         self.is_unconfirmed_full
     }
