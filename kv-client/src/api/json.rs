@@ -167,7 +167,7 @@ impl<T> Json<T> {
 macro_rules! options {
     ($plain:ident $(<$life:lifetime>)?: $($option:ident($($name:ident: $type:ty)?)),*) => {
         impl<T> Typed<$plain $(<$life>)?, T> {$(
-            #[doc = concat!("As [`", stringify!($plain), "::", stringify!($option), "`].")]
+            #[doc = concat!("Works like [`", stringify!($plain), "::", stringify!($option), "`].")]
             pub fn $option(self $(, $name: $type)?) -> Self {
                 Self { plain: self.plain.$option($($name)?), ..self }
             }

@@ -70,27 +70,75 @@ macro_rules! number {
     };
 }
 
-number!(/** The id of a node: one server process with one data directory. Starts at 1; 0 stands for none. */ NodeId);
-number!(/** The id of a shard: one arc of the ring, one Raft group. 0 is the meta shard, which has no arc. */ ShardId);
-number!(/** The id of a replica, also its raft id. Starts at 1, and is never reused; 0 stands for none. */ ReplicaId);
-number!(/** A Raft term. Every shard starts in term 1. */ Term);
-number!(/** An index in a shard's log. Every shard starts as if it had a snapshot at index 1. */ LogIndex);
+number!(
+    /// Identifies a node: a cluster member with its own data directory. Ids start at 1, and 0 means no node.
+    NodeId
+);
+number!(
+    /// Identifies a shard: a Raft group that owns one arc of the hash ring. Shard 0 is the meta shard, which has no
+    /// arc.
+    ShardId
+);
+number!(
+    /// Identifies a replica, and serves as its Raft id. Ids start at 1 and are never reused, and 0 means no replica.
+    ReplicaId
+);
+number!(
+    /// A Raft term. Every shard starts in term 1.
+    Term
+);
+number!(
+    /// An index in a shard's Raft log. Every shard starts as if it had a snapshot at index 1.
+    LogIndex
+);
 number!(
     /// A version of a shard's state. Every change to a key gets a higher revision. Revision 0 means that the key does
     /// not exist.
     #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
     Revision
 );
-number!(/** The version of a shard's row in the map. Grows when its arc or replicas change. Starts at 1. */ Epoch);
-number!(/** The id of a client's session with one shard, which assigns it. Never reused. Starts at 1. */ SessionId);
-number!(/** The number of a write within its session. Starts at 1. */ Sequence);
-number!(/** A position on the 64-bit ring. */ Position);
-number!(/** The number of a log batch, which is one block on disk. Starts at 1 at each start of a node. */ BatchNumber);
-number!(/** The number of a request. Assigned by the shell, and repeated in the reply. */ RequestId);
-number!(/** The version of a shard map: the meta shard's revision when the map was made. */ MapVersion);
-number!(/** Ticks of Raft's logical clock. One tick is 50 ms by default. */ Ticks);
-number!(/** A moment on a shard's own clock, which its log carries, in microseconds. 0 until a key gets a deadline. */ LogTime);
-number!(/** The id of a user: a random number other than 0. */ UserId);
+number!(
+    /// The version of a shard's row in the shard map. It starts at 1, and increases when the shard's arc of the hash
+    /// ring or its replicas change.
+    Epoch
+);
+number!(
+    /// Identifies a client's session with one shard. The shard assigns the ids, starting at 1, and never reuses them.
+    SessionId
+);
+number!(
+    /// The sequence number of a write within its client session. Starts at 1.
+    Sequence
+);
+number!(
+    /// A position on the 64-bit hash ring.
+    Position
+);
+number!(
+    /// The sequence number of a WAL batch, which is written as one block. Restarts at 1 whenever the node starts.
+    BatchNumber
+);
+number!(
+    /// Identifies a request. The server or simulator assigns the id, and the core returns it with the response.
+    RequestId
+);
+number!(
+    /// The version of a shard map: the meta shard's revision when the map was built.
+    MapVersion
+);
+number!(
+    /// A number of ticks of Raft's logical clock. One tick is 50 ms by default.
+    Ticks
+);
+number!(
+    /// A time in microseconds on a shard's own clock, which is replicated through the Raft log. The clock stays at 0
+    /// until a key gets a TTL.
+    LogTime
+);
+number!(
+    /// Identifies a user. Ids are random, and never 0.
+    UserId
+);
 
 impl UserId {
     /// The user id of all clients while authentication is disabled.
@@ -166,9 +214,18 @@ macro_rules! wide {
     };
 }
 
-wide!(/** The id of a cluster: the hash of its founding record. */ ClusterId);
-wide!(/** The id of a data directory: 128 random bits, drawn at first use. A wiped disk gets another. */ Incarnation);
-wide!(/** A digest of a shard's whole state: the sum modulo 2^128 of the hashes of live records and header. */ Digest);
+wide!(
+    /// Identifies a cluster. The id is the hash of the cluster's bootstrap record.
+    ClusterId
+);
+wide!(
+    /// Identifies a data directory with 128 random bits, generated on first use. A wiped disk gets a new incarnation.
+    Incarnation
+);
+wide!(
+    /// A digest of a shard's entire state: the sum of the hashes of the live records and the header, modulo 2^128.
+    Digest
+);
 
 /// A key, between 1 byte and 4 KiB in size.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
