@@ -1,4 +1,4 @@
-//! Applies entries to a shard's state. Nothing else changes the state.
+//! Applies log entries to a shard's state. This is the only way in which the state changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,15 +27,15 @@ use crate::{
 };
 
 impl ShardState {
-    /// Applies the entry after [`ShardState::applied`], and appends an outcome for each of its commands. A leader's
-    /// first entry has no commands. Old records are read through `tree`.
+    /// Applies the log entry that follows [`ShardState::applied`], and appends one outcome per command to `outcomes`. A
+    /// leader's first entry has no commands. Existing records are read from `tree`.
     ///
     /// # Errors
-    /// If the key index fails. Then only a part of the entry may have been applied, and the state must be dropped and
-    /// loaded again.
+    /// Fails if the key index fails. The entry may then be partially applied, so the state must be discarded and
+    /// reloaded.
     ///
     /// # Panics
-    /// If the entry is not the next one, or its term is lower than the last.
+    /// Panics if the entry is not the next one, or if its term is lower than the previous entry's.
     pub fn apply(
         &mut self,
         tree: &Tree<'_>,
@@ -47,14 +47,15 @@ impl ShardState {
         self.apply_with_value_budget(tree, index, term, commands, usize::MAX, outcomes)
     }
 
-    /// As [`ShardState::apply`], but once so many bytes of values are read, outcomes come [without their
-    /// values](CommandOutcome::drop_values). The state is the same either way.
+    /// Applies a log entry like [`ShardState::apply`], but returns outcomes [without their
+    /// values](CommandOutcome::drop_values) once more than `kept_bytes_max` bytes of values have been read. The
+    /// resulting state is the same either way.
     ///
     /// # Errors
-    /// As [`ShardState::apply`].
+    /// See [`ShardState::apply`].
     ///
     /// # Panics
-    /// As [`ShardState::apply`].
+    /// See [`ShardState::apply`].
     #[inline]
     pub fn apply_with_value_budget(
         &mut self,
@@ -95,7 +96,8 @@ impl ShardState {
 
                 Command::Recover { level, last, bump } => self.recover(*level, *last, *bump),
                 Command::Note(note) => self.apply_note(note),
-                // Only the running restore writes to a closed shard. Late writes of one that is over are refused.
+                // Only the running restore may write to a closed shard. Late writes from a restore that has ended are
+                // rejected.
                 Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
                     self.transact(tree, at, puts, false)?
                 }
@@ -119,7 +121,7 @@ impl ShardState {
             };
 
             outcomes.push(outcome);
-            // A small entry can read many large values, and its outcomes would hold them all in memory.
+            // A small entry can read many large values, and its outcomes would keep them all in memory.
             if self.read_bytes > kept_bytes_max {
                 outcomes.last_mut().into_iter().for_each(CommandOutcome::drop_values);
             }
@@ -130,17 +132,18 @@ impl ShardState {
         Ok(())
     }
 
-    /// Applies an entry that changes the configuration. One that the configuration does not admit changes nothing.
+    /// Applies a log entry that changes the Raft configuration. If the change is not valid for the current
+    /// configuration, only the applied index advances.
     ///
     /// # Errors
-    /// If it was not admitted.
+    /// Fails if the change was not admitted.
     pub fn apply_configuration(
         &mut self,
         index: LogIndex,
         term: Term,
         change: &ConfigurationChange,
     ) -> Result<(), NotAdmitted> {
-        // The index advances even if the change is not admitted, because the entry is in the log all the same.
+        // Advance the applied index even if the change is not admitted, because the entry is still in the log.
         self.advance(index, term);
         let present = self.header.configurations.last().map(|(_, configuration)| configuration);
         let next = present.ok_or(NotAdmitted)?.after(change)?;
@@ -148,20 +151,22 @@ impl ShardState {
         Ok(())
     }
 
-    /// Forgets the configurations that were replaced before this index. Keeps the one that is valid at the index,
-    /// because a checkpoint needs them from the start of the log on.
+    /// Discards the Raft configurations that were superseded by log index `index`. The one in effect at `index` is
+    /// kept, because a checkpoint needs every configuration from the start of the log onwards.
     pub fn forget_configurations_before(&mut self, index: LogIndex) {
         let upto = self.header.configurations.partition_point(|(from, _)| *from <= index);
         self.header.configurations.drain(..upto.saturating_sub(1));
         debug_assert!(upto == 0 || self.header.configurations[0].0 <= index, "the configuration at the index stays");
     }
 
-    /// Bytes of the values that commands have read since the last call. A small command may read much.
+    /// Returns and resets the number of value bytes that commands have read since the last call. Even a small command
+    /// can read a lot.
     pub fn take_read_bytes(&mut self) -> usize {
         std::mem::take(&mut self.read_bytes)
     }
 
-    /// The changes of the last entry that neither its commands nor its outcomes name.
+    /// Takes the changes that the last entry computed while it was applied, which appear in neither its commands nor
+    /// its outcomes.
     pub fn take_computed(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.computed)
     }
@@ -183,7 +188,8 @@ impl ShardState {
         is_closed: bool,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.header.owns(key));
-        // The leader proposes a locked command again, so a later entry takes one for which this entry has no room.
+        // If this entry has used up its budget for topic commands, report the command as locked. The leader then
+        // proposes it again in a later entry.
         let is_locked = self.locks.blocking(transaction).is_some()
             || (transaction.topic.is_some() && !self.writer(tree).may_read_head());
         self.run_once(at, transaction.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
@@ -191,8 +197,8 @@ impl ShardState {
         })
     }
 
-    /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered
-    /// outcome is final even if the key now belongs to another shard.
+    /// Runs a command, unless its session already has an outcome for it. The session is checked before key ownership,
+    /// because a cached outcome is final even if the key has since moved to another shard.
     #[inline]
     fn run_once(
         &mut self,
@@ -205,14 +211,14 @@ impl ShardState {
             return Ok(CommandOutcome::WrongShardKind);
         }
 
-        // The session answers first: a retry must get its first outcome, even if the key has since moved or been
+        // Check the session first. A retry must get its original outcome, even if the key has since moved or been
         // locked.
         if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
             return Ok(answer);
         }
 
-        // These refusals are not remembered: the write did not run, and its client may send it again with the same
-        // number.
+        // These rejections are not cached in the session. The write did not run, and the client may retry it with the
+        // same sequence number.
         if !access.is_own {
             return Ok(CommandOutcome::NotInArc);
         }
@@ -243,7 +249,7 @@ impl ShardState {
         let mut of_topics = BTreeMap::<_, Vec<_>>::new();
         let mut opened = BTreeSet::new();
         for (deadline, key) in due {
-            // The leader chose these keys from an earlier state. A split, a restore or a lock may have come in between.
+            // The leader chose these keys from an earlier state. A split, restore or lock may have happened since.
             let of_topic = ExpiredKey::classify(key, self.header.level);
             let partition = of_topic.as_ref().map(|(partition, _)| partition);
             let mut stays = *deadline > self.header.time
@@ -271,13 +277,13 @@ impl ShardState {
             }
         }
 
-        // Topics react only after all keys are gone, once for each partition.
+        // Run the topics' expiry handling once per partition, after all keys are deleted.
         self.writer(tree).handle_expired(of_topics)?;
         Ok(CommandOutcome::Expired(revisions))
     }
 
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
-        // No write runs in the meta shard, so a session would be useless there.
+        // The meta shard accepts no writes, so it has no use for sessions.
         if self.header.arc.is_none() {
             return CommandOutcome::WrongShardKind;
         }
@@ -302,12 +308,14 @@ impl ShardState {
         CommandOutcome::LevelRaised
     }
 
-    /// Goes on after a recovery. Revisions that the lost replicas have given are never given again. The generation that
-    /// follows renumbers the sessions.
+    /// Adjusts the state after a recovery from quorum loss. Bumps the revision so that none issued by the lost replicas
+    /// is reused. The generation that follows renumbers the sessions.
     ///
-    /// All splits end here: the arc ends at `last`, and the records beyond it are leftover records.
+    /// Any splits in progress are ended: the shard's arc now ends at `last`, and records beyond it become leftover
+    /// records.
     fn recover(&mut self, level: Level, last: Position, revision_bump: Option<Leap>) -> CommandOutcome {
-        // A base merge may have removed the records of dropped children already, so their arcs can't come back.
+        // A major compaction may already have removed the records of dropped child shards, so their arcs can't be taken
+        // back.
         let last = last.min(self.header.last_not_dropped());
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::WrongShardKind };
         if arc.last != last || !self.header.offshoots.is_empty() {
@@ -324,7 +332,7 @@ impl ShardState {
             self.header.last_session.0 += RECOVERY_BUMP;
         }
 
-        // The arc may have grown, and with it come rows of deadlines that earlier searches have passed over.
+        // The arc may have grown to include deadline rows that earlier searches skipped.
         self.deadlines = Deadlines::unknown(&self.header);
         CommandOutcome::Recovered
     }
@@ -343,16 +351,17 @@ impl ShardState {
 
     fn split(&mut self, split: &Split) -> CommandOutcome {
         let Some(arc) = self.header.arc else { return CommandOutcome::WrongShardKind };
-        // A leader may propose the same split again. Its cut then lies outside the arc.
+        // A leader may propose the same split twice. The second time, the split point is outside the arc.
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
-        // Sessions kept for a child count as dropped by the child's id, so a new child with that id would lose its own.
+        // The sessions saved for a child shard are dropped by the child's id, so a new child that reused the id would
+        // lose its sessions.
         let is_id_used = self.header.dropped.iter().any(|child| child.shard == split.child);
         if !is_inside || is_id_used || self.header.level < Level::MEMBERS {
             return CommandOutcome::Divided;
         }
 
         point!(ShardSplit);
-        // A client may send a write again after its key has moved, so the child needs the outcomes.
+        // A client may retry a write after its key has moved, so the child shard needs the cached outcomes.
         for (id, session) in self.sessions.iter() {
             self.memtables.active.set(&child_session_key(split.child, id), Some(&encode_session(session)));
         }
@@ -363,14 +372,14 @@ impl ShardState {
     fn drop_child(&mut self, child: &DroppedChild) -> CommandOutcome {
         self.header.drop_child(child);
 
-        // The child's locks go from memory too. They count against the bound on locks, and a replica that loads this
-        // state will not have them, so the two would decide differently.
+        // Remove the child's locks from memory too. They count towards the lock limit, and a replica that loads this
+        // state won't have them, so the two replicas would diverge.
         self.locks.forget_all(|key| self.header.is_dropped(key));
         CommandOutcome::Divided
     }
 
     fn discard(&mut self, keys: &[Bytes]) -> CommandOutcome {
-        // A recovery may have given an arc back since the leader found these keys.
+        // A recovery may have returned an arc to this shard since the leader found these keys.
         for key in keys.iter().filter(|key| self.header.is_leftover(key)) {
             self.memtables.active.set(key, None);
             self.locks.forget(key);
@@ -401,13 +410,13 @@ impl ShardState {
     }
 }
 
-/// Whether a write or a transaction may touch its keys.
+/// The conditions that determine whether a write or transaction may access its keys.
 #[derive(Clone, Copy)]
 struct KeyAccess {
-    /// All keys are in the arc.
+    /// Whether all of the command's keys belong to this shard.
     is_own: bool,
-    /// A restore keeps it out.
+    /// Whether the shard is closed to the command because a restore is running.
     is_closed: bool,
-    /// A transaction over shards has locked one of them.
+    /// Whether a cross-shard transaction holds a lock on any of the command's keys.
     is_locked: bool,
 }

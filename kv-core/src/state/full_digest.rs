@@ -1,4 +1,4 @@
-//! Computes a shard's digest from scratch, from all records in memtables and tree.
+//! Computes a shard's digest from scratch, by reading every record in the memtables and the key index.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +10,18 @@ use super::{
 };
 use crate::{model::types::Digest, storage::disk::StoreError};
 
-/// Number of records that are read from the tree in one call.
+/// Number of records to read from the key index per call when computing a full digest.
 const RANGE_RECORDS: usize = 256;
 
 impl ShardState {
-    /// The digest at the last index applied, computed from all records. The time that it takes grows with the size of
-    /// the state.
+    /// Computes the state's digest at the applied index from all of its records. This takes time proportional to the
+    /// size of the state.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index fails.
     pub fn digest_of_all(&self, tree: &Tree<'_>) -> Result<Digest, StoreError> {
-        // Newer changes overwrite older ones. Sessions reach the memtable only at a freeze, so their changes come from
-        // a clone.
+        // Newer changes override older ones. Sessions are only written to the memtable when it is frozen, so take their
+        // changes from a clone.
         let mut changed: BTreeMap<RecordKey, Option<Bytes>> = BTreeMap::new();
         if let Some((_, frozen)) = &self.memtables.frozen {
             changed.extend(frozen.sorted().map(copied));

@@ -1,24 +1,25 @@
-//! The replicated state of one shard: a deterministic function of its log.
+//! The replicated state of one shard, which is a deterministic function of its Raft log.
 //!
-//! [`ShardState::apply`] applies committed entries in order, with the commands of [`crate::model::command`]. No code
-//! here depends on a clock, on random numbers or on an undefined map order. So all replicas have the same state at the
-//! same index, can prove it by a [digest](record::digest), and answer a repeated command in the same way.
+//! [`ShardState::apply`] applies committed entries in order, executing the commands defined in
+//! [`crate::model::command`]. No code here depends on a clock, random numbers or an undefined map iteration order. All
+//! replicas therefore have the same state at the same index, can verify this by comparing [digests](record::digest),
+//! and respond to a retried command in the same way.
 //!
-//! The parts, each of which uses only those above it:
+//! Each of the following modules only depends on the ones above it:
 //!
-//! | folder | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`record`] | the stored form of everything: keys of records, the header, the digest |
-//! | [`memtable`] | the records that changed since the last checkpoint, in front of the key index |
-//! | [`sessions`] | the outcomes of writes that a client may send again |
-//! | [`entries`] | writes, deadlines and pages of the users' keys |
-//! | [`transactions`] | locks, and the steps of two-phase commit |
+//! | [`record`] | the storage format: record keys, the header and the digest |
+//! | [`memtable`] | the records changed since the last checkpoint, layered over the key index |
+//! | [`sessions`] | the cached outcomes of writes that a client may retry |
+//! | [`entries`] | writes, TTLs and scans of user keys |
+//! | [`transactions`] | locks and the steps of two-phase commit |
 //! | [`meta`] | nodes, shards and users, in the meta shard only |
-//! | [`pin`] | the entries at one index, for snapshots |
+//! | [`pin`] | a view of the entries at one log index, for snapshots |
 //!
-//! Sessions, locks and the meta shard's records are completely in memory. [`ShardState::freeze`] returns the records
-//! that changed since the last freeze, with the [`StateHeader`], and the checkpoint worker writes these. The replica
-//! decides which entries are applied and when.
+//! Sessions, locks and the meta shard's records are kept entirely in memory. [`ShardState::freeze`] returns the records
+//! changed since the last freeze, together with the [`StateHeader`], for the checkpoint worker to write. The replica
+//! decides which entries are applied, and when.
 
 mod apply;
 mod entries;
@@ -56,7 +57,7 @@ use crate::model::{
     types::{LogIndex, SessionId},
 };
 
-/// The state of one shard at the last index applied.
+/// The replicated state of one shard, as of its last applied log index.
 #[derive(Clone, Debug)]
 pub struct ShardState {
     header: StateHeader,
@@ -65,22 +66,22 @@ pub struct ShardState {
     locks: Locks,
     meta: MetaShard,
     deadlines: Deadlines,
-    /// Whether an entry was applied since the last freeze.
+    /// Whether any log entry was applied since the memtable was last frozen.
     changed: bool,
-    /// Bytes of values that commands have read, until they are taken. It is in no digest.
+    /// Number of value bytes that commands have read since the last `take_read_bytes`. Not covered by the digest.
     read_bytes: usize,
-    /// Bytes of the heads of partitions that the present entry has read.
+    /// Number of bytes of topic partition heads that the current log entry has read.
     head_bytes: usize,
-    /// The changes that the last entry has computed, until they are taken.
+    /// The changes computed while applying the last log entry, kept until `take_computed` is called.
     computed: Vec<Change>,
 }
 
 impl ShardState {
-    /// The state of a checkpoint, or the initial state of a shard. Entries are read from the tree. `resident` has the
-    /// other records that [stay in memory](record::is_resident).
+    /// Creates a state from a checkpoint, or a shard's initial state. User entries are read from the key index on
+    /// demand. `resident` holds the records other than sessions that [stay in memory](record::is_resident).
     ///
     /// # Errors
-    /// If one of these records does not decode.
+    /// Fails if a session or resident record can't be decoded.
     pub fn from_header(
         header: StateHeader,
         session_records: Vec<(SessionId, Bytes)>,
@@ -91,14 +92,16 @@ impl ShardState {
         let mut meta = MetaShard::default();
 
         for (id, encoded) in session_records {
-            // Below this level the numbers of sessions only rise, so one above the last number shows damage.
+            // Below this feature level, session ids only increase, so an id above the last one assigned indicates
+            // corruption.
             if id > header.last_session && header.level < Level::GENERATIONS {
                 return Err(CodecError("sessions up to the last number given"));
             }
             sessions.restore(id, encoded)?;
         }
 
-        // The files keep the records of a dropped child until the next base merge, but those are no part of the state.
+        // The files keep a dropped child shard's records until the next major compaction, but they are not part of the
+        // state.
         for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
                 Some(&(SPACE_LOCKS | SPACE_COMMIT_LIST)) => locks.restore(&key, encoded)?,
@@ -122,18 +125,18 @@ impl ShardState {
         })
     }
 
-    /// Sets the bounds of its sessions, which apply from the next command on.
+    /// Sets the limits on the state's client sessions, which take effect from the next command.
     #[must_use]
     pub fn with_session_bounds(mut self, bounds: SessionBounds) -> Self {
         self.sessions.set_bounds(bounds);
         self
     }
 
-    /// Sets the seed of the hash by which records are found. It does not affect the state, nor the order of its
-    /// records.
+    /// Sets the seed of the memtables' hash function. The seed affects neither the state's contents nor the order of
+    /// its records.
     ///
     /// # Panics
-    /// If the state has changed since it was made, because its records could not be found any more.
+    /// Panics if the state has changed since it was created, because its records could no longer be found.
     #[must_use]
     pub fn with_table_seed(mut self, seed: u64) -> Self {
         assert!(!self.changed, "the seed is set before the first change");
@@ -142,43 +145,44 @@ impl ShardState {
         self
     }
 
-    /// The bounds of its sessions.
+    /// Returns the limits on the state's client sessions.
     #[must_use]
     pub fn session_bounds(&self) -> SessionBounds {
         self.sessions.bounds()
     }
 
-    /// Bytes of the records that changed since the last freeze, without sessions.
+    /// Returns the size in bytes of the active memtable, which holds the records changed since the last freeze,
+    /// excluding sessions.
     #[must_use]
     pub fn active_bytes(&self) -> usize {
         self.memtables.active.bytes()
     }
 
-    /// Bytes of the records that are being written into the tree.
+    /// Returns the size in bytes of the frozen memtable that is being written to a checkpoint, or 0 if there is none.
     #[must_use]
     pub fn frozen_bytes(&self) -> usize {
         self.memtables.frozen.as_ref().map_or(0, |(_, table)| table.bytes())
     }
 
-    /// Whether a frozen memtable is not yet in the tree.
+    /// Returns whether there is a frozen memtable that has not been added to the key index yet.
     #[must_use]
     pub fn has_frozen(&self) -> bool {
         self.memtables.frozen.is_some()
     }
 
-    /// Whether anything was applied since the last freeze.
+    /// Returns whether any log entry was applied since the memtable was last frozen.
     #[must_use]
     pub fn is_changed(&self) -> bool {
         self.changed
     }
 
-    /// Returns the records that changed since the last freeze, for a checkpoint at the last index applied. Lookups use
-    /// the frozen memtable until [`ShardState::drop_frozen`].
+    /// Freezes the active memtable for a checkpoint at the applied index, and returns it with the state's header.
+    /// Lookups keep using the frozen memtable until [`ShardState::drop_frozen`] is called.
     ///
     /// # Panics
-    /// If the memtable frozen before is still held.
+    /// Panics if the previous frozen memtable has not been dropped yet.
     pub fn freeze(&mut self) -> (FrozenMemtable, StateHeader) {
-        // A session changes with each of its writes, so it is encoded only here, once for each checkpoint.
+        // A session changes with every write, so only encode it here, once per checkpoint.
         for (key, record) in self.sessions.take_changes() {
             self.memtables.active.set(&key, record.as_deref());
         }
@@ -186,14 +190,14 @@ impl ShardState {
         (self.memtables.freeze(self.header.index), self.header.clone())
     }
 
-    /// Removes the memtable that was frozen at this index, because its records are in the tree. The caller gets it,
-    /// since freeing it takes a while.
+    /// Removes the memtable that was frozen at `index`, now that its records are in the key index. It is returned to
+    /// the caller, because freeing it is slow.
     pub fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenMemtable> {
         self.memtables.drop_frozen(index)
     }
 
-    /// Changes the state without a log entry, as a flipped bit in memory would: a record of the active memtable, or, if
-    /// it has none, the last revision. Only for the simulator.
+    /// Corrupts the state without a log entry, like a bit flip in memory. Modifies an entry in the active memtable, or
+    /// the last revision if there is no suitable entry. Only for use by the simulator.
     #[doc(hidden)]
     pub fn corrupt(&mut self, random: u64) {
         let table = &mut self.memtables.active;

@@ -1,6 +1,8 @@
-//! The old records that an entry reads. They are *gathered* first, since applying can't stop halfway.
+//! Finds the existing records that a log entry will read. They are *prefetched* first, because applying an entry can't
+//! be paused halfway.
 //!
-//! The state is the same whatever is gathered. A key that is left out here only makes a turn wait for the disk.
+//! Prefetching never affects the resulting state. If a key is missed here, the event loop just has to block on the disk
+//! for it.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +28,13 @@ use crate::{
     topics::{ExpiredKey, prefetch_keys},
 };
 
-/// A trial takes a larger head for absent. Decoding forged heads would cost more than waiting for the disk.
+/// Size in bytes above which a prefetch dry run treats a topic partition's head as absent. Decoding forged heads would
+/// cost more than blocking on the disk.
 const TRIAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 impl ShardState {
-    /// Calls `note` with the key of each record that these commands may read from the tree. Returns whether those records
-    /// may name further ones.
+    /// Calls `on_key` with the key of each record that `commands` may have to read from the key index. Returns whether
+    /// those records may in turn refer to more records.
     #[inline]
     pub(crate) fn missing_records(&self, commands: &[Command], mut on_key: impl FnMut(RecordKey)) -> bool {
         let mut may_compute = false;
@@ -45,14 +48,15 @@ impl ShardState {
             });
         }
 
-        // A command on a topic computes further keys from the records that it reads, so only a trial run finds those.
+        // A topic command derives more keys from the records that it reads, so only a dry run can find them.
         may_compute && self.missing_topic_records(commands, &mut on_key)
     }
 
-    /// The same for the keys that are computed from heads and groups. Returns whether any is lacking.
+    /// Calls `on_key` for each record that topic commands and expiries need but that is not in memory, including keys
+    /// derived from partition heads and consumer groups. Returns whether any record is missing.
     #[inline(never)]
     fn missing_topic_records(&self, commands: &[Command], on_key: &mut dyn FnMut(RecordKey)) -> bool {
-        // The entry may set the time and raise the level before its commands on topics run.
+        // The entry may set the time and raise the feature level before its topic commands run.
         let mut moment = self.header.moment();
         let mut partitions = BTreeMap::<Partition, (Vec<_>, Vec<_>)>::new();
         for command in commands {
@@ -73,8 +77,8 @@ impl ShardState {
             }
         }
 
-        // The trial runs on what is in memory. It notes a lacking record and takes it for absent, so further keys may
-        // show up once that record is gathered.
+        // The dry run only uses what is in memory. It reports a missing record and treats it as absent, so more keys
+        // may appear once that record is prefetched.
         let mut is_missing = false;
         let mut lookup = |key: &Key| {
             let record = self.memtables.get_in_memory(&entry_key(key)).unwrap_or_else(|| {
@@ -96,13 +100,13 @@ impl ShardState {
         is_missing
     }
 
-    /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
-    /// the bytes that it has read and not kept.
+    /// Reads a record for the next log entry, and caches it unless the prefetched records would then exceed
+    /// `bytes_max`. Returns the number of bytes that were read but not cached.
     pub(crate) fn prefetch(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         self.memtables.prefetch(tree, key, bytes_max)
     }
 
-    /// Drops the gathered records. This must follow each entry, which may have changed them.
+    /// Drops the prefetched records. Must be called after each log entry, because the entry may have changed them.
     #[inline]
     pub(crate) fn clear_prefetched(&mut self) {
         self.memtables.clear_prefetched();

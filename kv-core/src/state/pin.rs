@@ -1,8 +1,10 @@
-//! A pin: a shard's entries at one index, which stay readable while the shard goes on.
+//! Pins: point-in-time views of a shard's entries at one log index, which stay readable while the shard keeps applying
+//! entries.
 //!
-//! A pin shares the records of the memtables and the files of the key index with its replica. It copies only what finds
-//! records in the active memtable. So it costs little until checkpoints and merges replace what it shares.
-//! Then it can *narrow*: it copies the records of its snapshots' ranges, and lets the memtables go.
+//! A pin shares the memtables' records and the key index's files with its replica, and only copies the active
+//! memtable's lookup structures. It is therefore cheap until checkpoints and compactions replace the data that it
+//! shares. At that point it can be *narrowed*: it copies the records in its snapshots' key ranges, and releases the
+//! memtables.
 
 use std::collections::BTreeSet;
 
@@ -28,31 +30,33 @@ use crate::{
     storage::disk::StoreError,
 };
 
-/// The entries of a shard at one index.
+/// A point-in-time view of a shard's entries at one log index.
 #[derive(Clone, Debug)]
 pub struct Pin {
-    /// Its id in the key index.
+    /// The id of the pin's tree in the key index.
     tree: ReplicaId,
     pub(crate) arc: Arc,
     pub(crate) index: LogIndex,
     pub(crate) revision: Revision,
-    /// Times to live count from here.
+    /// The shard's time when the pin was created, from which remaining TTLs are calculated.
     time: LogTime,
     memtables: Memtables,
-    /// The footprint when it was made, or narrowed.
+    /// The pin's memory footprint when it was created or last narrowed.
     footprint: Footprint,
-    /// The copy, while it narrows.
+    /// The in-progress copy of the needed key ranges, while the pin is being narrowed.
     extract: Option<RangeExtractor>,
-    /// The locks with writes whose fate is not known. Their keys must not be read.
+    /// The write locks of transactions whose outcome is not known yet. Their keys must not be read.
     in_doubt: Vec<KeyLock>,
-    /// The locks of committed transactions whose writes are not in the memtables yet.
+    /// The locks of committed transactions whose writes have not been applied to the pin's memtables yet.
     committed: Vec<KeyLock>,
-    /// The shard's commit list, until the pin is settled.
+    /// The shard's list of locks that belong to committed transactions. Cleared once the pin's in-doubt locks are
+    /// settled.
     pub(crate) commit_list: Vec<(Position, LockId)>,
 }
 
 impl ShardState {
-    /// Pins the entries. The key index must have pinned the replica's tree as `tree`, in this turn.
+    /// Creates a point-in-time view of the state's entries. The key index must have pinned the replica's tree under the
+    /// id `tree` in the same event loop turn.
     pub(crate) fn pin(&mut self, tree: ReplicaId, arc: Arc, time: LogTime) -> Pin {
         let in_doubt: Vec<_> = self.locks().filter(|lock| lock.intent != Intent::Keep).cloned().collect();
         let mut footprint = self.footprint();
@@ -72,31 +76,32 @@ impl ShardState {
         }
     }
 
-    /// The memory that a pin of this state could keep.
+    /// Returns the memory that a pin of this state could keep alive.
     pub(crate) fn footprint(&self) -> Footprint {
         self.memtables.footprint()
     }
 
-    /// The memory that a pin of these keys would need, about.
+    /// Estimates the memory in bytes that a pin restricted to `keys` would need.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
         RangeExtractor::estimate(&self.memtables, keys)
     }
 
-    /// Whether a transaction over shards may have written a key of this range, without this shard knowing.
+    /// Returns whether any key in `range` has a write lock, in which case a cross-shard transaction may have committed
+    /// a write that this shard has not applied yet.
     pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
         self.locks_within(range, Arc::RING).any(|lock| lock.intent != Intent::Keep)
     }
 }
 
 impl Pin {
-    /// Its id in the key index.
+    /// Returns the id of the pin's tree in the key index.
     #[must_use]
     pub fn tree(&self) -> ReplicaId {
         self.tree
     }
 
     pub(crate) fn footprint(&self) -> Footprint {
-        // The writes of settled locks may have doubled the slots.
+        // Applying the writes of settled locks may have doubled the memtable's hash table.
         let copied_bytes = self.footprint.copied_bytes.max(self.memtables.footprint().copied_bytes);
         Footprint {
             copied_bytes: copied_bytes + self.extract.as_ref().map_or(0, RangeExtractor::bytes),
@@ -104,13 +109,13 @@ impl Pin {
         }
     }
 
-    /// The memory that it needs for these keys, about.
+    /// Estimates the memory in bytes that the pin would need if it were narrowed to `keys`.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
         RangeExtractor::estimate(&self.memtables, keys) + self.lock_bytes()
     }
 
-    /// Narrows to these keys, as far as the budget of bytes allows. At the end it returns the memtables that it has let
-    /// go. No other key may be read from then on.
+    /// Narrows the pin to `keys`, stopping when `budget` (in bytes) runs out. Returns the released memtables once
+    /// narrowing is complete, and `None` until then. After completion, keys outside `keys` must not be read.
     pub(crate) fn narrow(&mut self, keys: &RangeSet, budget: &mut usize) -> Option<Vec<FrozenMemtable>> {
         self.extract.get_or_insert_with(|| RangeExtractor::new(&self.memtables));
         let extract = self.extract.take_if(|extract| extract.advance(&self.memtables, keys, budget))?;
@@ -125,29 +130,33 @@ impl Pin {
         self.in_doubt.iter().chain(&self.committed).map(KeyLock::bytes).sum()
     }
 
-    /// The locks in doubt, as a commit list would name them.
+    /// Returns the locks whose outcome is in doubt, in the form that a commit list uses: the transaction's primary
+    /// position and the lock id.
     pub(crate) fn locks(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.in_doubt.iter().map(|lock| (lock.owner.primary, lock.id()))
     }
 
-    /// Whether a key of this range is in doubt.
+    /// Returns whether any key in `range` is locked by a transaction whose outcome is in doubt.
     pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
         self.in_doubt.iter().any(|lock| range.contains(lock.key.as_bytes()))
     }
 
-    /// Ends all doubt: these locks were committed at the moment of the cut, and no others.
+    /// Resolves all in-doubt locks. The locks in `committed` had committed at the time of the snapshot's cut, and all
+    /// others had not.
     pub(crate) fn settle(&mut self, committed: &BTreeSet<LockId>) {
         let locks = std::mem::take(&mut self.in_doubt);
         self.committed.extend(locks.into_iter().filter(|lock| committed.contains(&lock.id())));
         self.commit_list = Vec::new();
     }
 
-    /// Whether [`Self::write_next_lock`] must be called before any read.
+    /// Returns whether committed locks still have writes to apply, in which case [`Self::write_next_lock`] must be
+    /// called before any read.
     pub(crate) fn has_locks_to_write(&self) -> bool {
         !self.committed.is_empty()
     }
 
-    /// Does the write of one committed lock, and returns the bytes of work. A lookup that fails changes nothing.
+    /// Applies the write of one committed lock to the pin, and returns the work done in bytes. A failed lookup leaves
+    /// the pin unchanged.
     pub(crate) fn write_next_lock(&mut self, tree: &Tree<'_>) -> Result<usize, StoreError> {
         let Some(lock) = self.committed.last() else { return Ok(0) };
         let mut cost = RECORD_COST_BYTES + lock.bytes();
@@ -163,7 +172,7 @@ impl Pin {
             self.memtables.active.set(&entry_key(&lock.key), None);
         }
 
-        // A copy that is under way may have passed this key.
+        // Restart any copy in progress, because it may already have passed this key.
         self.extract = None;
 
         point!(PinSettledALock);
@@ -171,22 +180,23 @@ impl Pin {
         Ok(cost)
     }
 
-    /// Whether [`Self::page`] may be called.
+    /// Returns whether the pin's memtables are sorted, so that [`Self::page`] may be called.
     pub(crate) fn is_ordered(&mut self) -> bool {
         self.order(&mut 0)
     }
 
-    /// As [`ShardState::order`].
+    /// Continues sorting the pin's memtables for scans, like [`ShardState::order`].
     pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         self.memtables.order(budget)
     }
 
-    /// As [`ShardState::get`].
+    /// Looks up a key's entry in the pin, like [`ShardState::get`].
     pub(crate) fn get(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Entry>, StoreError> {
         Ok(writer::stored(&self.memtables, tree, key)?.map(|stored| stored.entry))
     }
 
-    /// As [`ShardState::page`]. The request's arc must begin in the pin's.
+    /// Reads a page of a scan from the pin, like [`ShardState::page`]. The request's arc must start within the pin's
+    /// arc.
     pub(crate) fn page(&self, tree: &Tree<'_>, request: &PageRequest) -> Result<(Page, usize), StoreError> {
         let arc = Arc { last: request.arc.last.min(self.arc.last), ..request.arc };
         pages::page(&self.memtables, tree, request, arc, self.time)

@@ -1,4 +1,4 @@
-//! The questions that a replica asks its state. None of them changes a record or the header.
+//! Queries on a shard's state. None of them modifies a record or the header.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,160 +34,161 @@ use crate::{
 };
 
 impl ShardState {
-    /// The last index applied, and its term.
+    /// Returns the index and term of the last applied log entry.
     #[must_use]
     pub fn applied(&self) -> (LogIndex, Term) {
         (self.header.index, self.header.term)
     }
 
-    /// The last revision assigned.
+    /// Returns the last revision that the shard has assigned.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.header.revision
     }
 
-    /// The epoch of the arc.
+    /// Returns the epoch of the shard's arc (hash range).
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.header.epoch
     }
 
-    /// The arc; `None` in the meta shard.
+    /// Returns the arc of the hash ring that the shard owns, or `None` for the meta shard.
     #[must_use]
     pub fn arc(&self) -> Option<Arc> {
         self.header.arc
     }
 
-    /// The part of the state outside its records.
+    /// Returns the state's header, which holds everything that is not stored in records.
     #[must_use]
     pub fn header(&self) -> &StateHeader {
         &self.header
     }
 
-    /// Whether a key is in the shard's arc. The meta shard has no arc, and so no keys.
+    /// Returns whether `key` hashes into the shard's arc. The meta shard has no arc, and owns no keys.
     #[must_use]
     pub fn owns(&self, key: &Key) -> bool {
         self.header.owns(key)
     }
 
-    /// The state's level, by which it applies and encodes.
+    /// Returns the state's feature level, which determines how it applies commands and encodes records.
     #[must_use]
     pub fn level(&self) -> Level {
         self.header.level
     }
 
-    /// The key's entry at the last index applied, whether or not the key is in the arc.
+    /// Returns the entry for `key` as of the applied index, regardless of whether this shard owns the key.
     ///
     /// # Errors
-    /// If the key index fails. Its content can't be trusted any more, so the state has to be loaded again.
+    /// Fails if the key index fails. Its contents can then no longer be trusted, so the state must be reloaded.
     pub fn get(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Entry>, StoreError> {
         Ok(self.stored(tree, key)?.map(|stored| stored.entry))
     }
 
-    /// The same with the key's deadline.
+    /// Returns the entry for `key` together with its expiry deadline, regardless of whether this shard owns the key.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     #[inline]
     pub fn stored(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<StoredEntry>, StoreError> {
         writer::stored(&self.memtables, tree, key)
     }
 
-    /// Runs a rule of topics on the entries.
+    /// Runs `rule`, a piece of topic logic, with a function that looks up entries in this state.
     pub(crate) fn with_lookup<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
         writer::with_lookup(&self.memtables, tree, rule)
     }
 
-    /// The fate of the write that a token of this shard identifies.
+    /// Returns the durability status of the write identified by `token`, which must come from this shard.
     #[must_use]
     pub fn durability(&self, token: Token) -> TokenState {
         token_state::durability(&self.header, token)
     }
 
-    /// A session, if it is known.
+    /// Returns the client session with the given id, if it exists.
     #[must_use]
     pub fn session(&self, id: SessionId) -> Option<&Session> {
         self.sessions.get(id)
     }
 
-    /// Encoded bytes of all sessions.
+    /// Returns the total encoded size of all client sessions, in bytes.
     #[must_use]
     pub fn sessions_bytes(&self) -> usize {
         self.sessions.bytes()
     }
 
-    /// Bytes of memory that all sessions take, about.
+    /// Returns the approximate memory used by all client sessions, in bytes.
     #[must_use]
     pub fn sessions_memory(&self) -> usize {
         self.sessions.memory()
     }
 
-    /// Number of sessions.
+    /// Returns the number of client sessions.
     #[must_use]
     pub fn sessions_count(&self) -> usize {
         self.sessions.count()
     }
 
-    /// The map of the cluster, as recorded in the meta shard; `None` while the cluster's level is the first, at which
-    /// the map is that of the founding.
+    /// Returns the shard map recorded in the meta shard. Returns `None` in other shards, and at the first feature
+    /// level, where the cluster still uses its bootstrap map.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         self.meta.map(&self.header)
     }
 
-    /// The last hour of nodes that were silent in it, as recorded in the meta shard.
+    /// Returns the per-minute downtime of each node that was unresponsive in the last hour, as recorded in the meta
+    /// shard.
     #[must_use]
     pub fn downtimes(&self) -> &BTreeMap<NodeId, DowntimeHistory> {
         self.meta.cluster.downtimes()
     }
 
-    /// Users and audit events, as recorded in the meta shard.
+    /// Returns the users and audit events, as recorded in the meta shard.
     #[must_use]
     pub fn user_store(&self) -> &std::sync::Arc<UserStore> {
         &self.meta.cluster.user_store
     }
 
-    /// The standing decisions of administrators, as recorded in the meta shard.
+    /// Returns the cluster-wide policy set by administrators, as recorded in the meta shard.
     #[must_use]
     pub fn policy(&self) -> &Policy {
         &self.meta.cluster.policy
     }
 
-    /// The shards whose preferred leader an operator has chosen, as recorded in the meta shard.
+    /// Returns the shards whose preferred leader was chosen by an operator, as recorded in the meta shard.
     #[must_use]
     pub fn chosen_leaders(&self) -> &BTreeSet<ShardId> {
         &self.meta.cluster.chosen_leaders
     }
 
-    /// The nodes of the cluster, as recorded in the meta shard.
+    /// Returns the descriptions of the cluster's nodes, as recorded in the meta shard.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, NodeDescription> {
         &self.meta.nodes
     }
 
-    /// The shard's time, as the last entry with one has set it.
+    /// Returns the shard's time, as set by the last log entry that carried a time.
     #[must_use]
     pub fn time(&self) -> LogTime {
         self.header.time
     }
 
-    /// Whether keys may have deadlines.
+    /// Returns whether any key may have a TTL.
     #[must_use]
     pub fn has_deadlines(&self) -> bool {
         self.deadlines.any()
     }
 
-    /// Whether the leader has to note the time in the log.
+    /// Returns whether the leader should record the shard's time in the Raft log now.
     #[must_use]
     pub fn is_time_record_due(&self, now: LogTime) -> bool {
         self.deadlines.is_time_record_due(&self.header, now)
     }
 
-    /// The first keys that are due at this time, with their deadlines. The next call continues where this one had to
-    /// stop.
+    /// Returns the first batch of keys that are due to expire at `now`, with their deadlines. The next call continues
+    /// from where this one stopped.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index fails.
     pub(crate) fn due_keys(
         &mut self,
         tree: &Tree<'_>,
@@ -198,17 +199,18 @@ impl ShardState {
         deadlines.due(&mut ExpirySearch { header, memtables, tree, locks, now, appended_bytes_max })
     }
 
-    /// Orders the memtables further, until the budget of bytes is used up. Returns whether [`Self::page`] may be
-    /// called.
+    /// Continues sorting the memtables until `budget` (in bytes) runs out. Returns whether they are fully sorted, so
+    /// that [`Self::page`] may be called.
     pub fn order(&mut self, budget: &mut usize) -> bool {
         self.memtables.order(budget)
     }
 
-    /// The first entries of a range at these positions, which must be the shard's own. Also returns the bytes of work
-    /// that it took. The tables must be [ordered](Self::order). Times to live count from `now`.
+    /// Reads the first page of entries in the requested range that lie in `arc`, which this shard must own. Also
+    /// returns the work done, in bytes. The memtables must be [sorted](Self::order). Remaining TTLs are calculated from
+    /// `now`.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index fails.
     pub fn page(
         &self,
         tree: &Tree<'_>,
@@ -219,52 +221,55 @@ impl ShardState {
         pages::page(&self.memtables, tree, request, arc, now)
     }
 
-    /// The split child that has this position, until the split is settled.
+    /// Returns the child shard that owns the hash ring `position`, if it was split off and the split has not settled
+    /// yet.
     #[must_use]
     pub fn split_child_at(&self, position: Position) -> Option<&SplitChild> {
         self.header.offshoots.iter().find(|child| child.arc().contains(position))
     }
 
-    /// The lock of a key, whether or not the key is in the arc.
+    /// Returns the transaction lock on `key`, if any, regardless of whether this shard owns the key.
     #[inline]
     #[must_use]
     pub fn lock_of(&self, key: &Key) -> Option<&KeyLock> {
         self.locks.of(key)
     }
 
-    /// A lock on any key of a partition.
+    /// Returns a transaction lock on any key in the topic partition, if there is one.
     pub(crate) fn lock_in(&self, partition: &Partition) -> Option<&KeyLock> {
         self.locks.in_partition(partition)
     }
 
-    /// A lock for which a transaction in one shard has to wait.
+    /// Returns a lock that the single-shard `transaction` has to wait for, if any.
     #[must_use]
     pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
         self.locks.blocking(transaction)
     }
 
-    /// Whether a lock is held at a position of the arc.
+    /// Returns whether `lock` is currently held, at a hash ring position that this shard owns.
     #[must_use]
     pub fn holds(&self, lock: LockId) -> bool {
         self.header.has_position(lock.position) && self.locks.has(lock)
     }
 
-    /// The locks in the arc.
+    /// Returns the transaction locks on keys that this shard owns.
     pub fn locks(&self) -> impl Iterator<Item = &KeyLock> {
         self.locks.iter().filter(|lock| self.owns(&lock.key))
     }
 
-    /// The locks in a range and in both arcs, from the range's beginning on.
+    /// Returns the transaction locks on keys in `range` that lie both in `arc` and in this shard's own arc, in key
+    /// order.
     pub fn locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a KeyLock> {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
-    /// The commit list, as far as its transactions have their primary keys in the arc.
+    /// Returns the commit list (the locks of committed transactions), limited to transactions whose primary key this
+    /// shard owns.
     pub fn commit_list(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.locks.commit_list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }
 
-    /// Whether a transaction whose primary shard this is may still commit.
+    /// Returns whether the transaction `owner`, for which this is the primary shard, is undecided and may still commit.
     #[must_use]
     pub fn is_undecided(&self, owner: &TransactionId) -> bool {
         two_phase::decision_on(&self.sessions, owner).is_none()

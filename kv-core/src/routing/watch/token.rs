@@ -1,4 +1,4 @@
-//! The place of a watch, and its encoding. Callers store tokens, so the format has a version.
+//! Watch tokens, which record a watch's position, and their encoding. Clients store tokens, so the format is versioned.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
@@ -15,29 +15,31 @@ use crate::model::{
 };
 
 const FORMAT: u8 = 1;
-/// The format of a token that names a generation. Release 0.1.1 can't read it.
+/// The format version of a watch token that includes a shard generation. Release 0.1.1 can't decode it.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
-/// Most places of a token: one for each shard, and as many again for arcs that a recovery has joined.
+/// Maximum number of per-arc positions in a watch token: one for each shard, and the same number again for arcs that a
+/// recovery has merged.
 const PLACES_MAX: usize = 2 * Level::NEWEST.shards_max();
 
-/// The place of a watch. A watch that begins after it gets exactly the events that followed.
+/// A position in a watch's stream of events. A watch that resumes from the token receives exactly the events that came
+/// after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchToken {
-    /// A hash of the cluster's id.
+    /// A hash of the cluster id, used to reject tokens from another cluster.
     pub(super) cluster: u32,
-    /// A hash of the range.
+    /// A hash of the watched key range, used to reject tokens from another watch.
     pub(super) range: u32,
-    /// Whether the end of the listing is still to be told.
+    /// Whether the initial listing is still in progress, meaning that `News::Synced` has not been delivered yet.
     pub(super) is_listing: bool,
-    /// Adjacent arcs, ascending; at least one.
+    /// The watch's position in each hash ring arc. Never empty, and the arcs are adjacent and in ascending order.
     pub(super) places: Vec<Place>,
 }
 
-/// The place of a watch in one arc.
+/// A watch's position in one arc of the hash ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) arc: Arc,
-    /// The shard that has the next changes; 0 if the map must say it.
+    /// The shard to query for the arc's next changes, or 0 if it must be looked up in the shard map.
     pub(super) shard: ShardId,
     pub(super) after: Option<Revision>,
     pub(super) generation: Option<Generation>,
@@ -45,7 +47,7 @@ pub(super) struct Place {
 }
 
 impl WatchToken {
-    /// A token with these places. The store in memory uses it.
+    /// Creates a token with a single position, at revision `after`, for the whole range. Used by the in-memory store.
     #[must_use]
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
@@ -53,22 +55,23 @@ impl WatchToken {
         Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, places: vec![place] }
     }
 
-    /// The revision and the first unlisted key of its first arc. The store in memory uses it.
+    /// Returns the revision and the first unlisted key for the token's first hash ring arc. Used by the in-memory
+    /// store.
     #[must_use]
     pub fn first_place(&self) -> (Option<Revision>, Option<&Bytes>) {
         (self.places[0].after, self.places[0].unlisted.as_ref())
     }
 
-    /// The number of its arcs. A watch has a request under way for each.
+    /// Returns the number of hash ring arcs in the token. A watch keeps one request in flight for each.
     #[must_use]
     pub fn arcs(&self) -> usize {
         self.places.len()
     }
 
-    /// Checks that a watch of this range may begin after the token.
+    /// Checks that a watch on `range` in `cluster` can resume from this token.
     ///
     /// # Errors
-    /// `Invalid` if it is the token of another range or another cluster.
+    /// Returns `Invalid` if the token belongs to a different range or cluster.
     pub fn check(&self, cluster: ClusterId, range: &KeyRange) -> Result<(), Error> {
         let covered = self.places.last().map(|last| Arc { first: self.places[0].arc.first, last: last.arc.last });
         if self.range != range_hash(range) || covered != Some(range.arc()) {
@@ -82,7 +85,8 @@ impl WatchToken {
         Ok(())
     }
 
-    /// Moves the token behind an event. It must be the token of the news before, moved behind all earlier events.
+    /// Advances the token past `event`. Start with the token of the preceding notification, and call this for each
+    /// event in order.
     pub fn pass(&mut self, event: &Event) {
         let position = ring::position(event.key.as_bytes());
         let at = self.places.partition_point(|place| place.arc.last < position);
@@ -93,7 +97,7 @@ impl WatchToken {
         }
     }
 
-    /// The same place for a client that can't read generations.
+    /// Returns the token without its shard generations, for older clients that can't decode them.
     #[must_use]
     pub fn without_generations(mut self) -> Self {
         self.places.iter_mut().for_each(|place| place.generation = None);
@@ -104,7 +108,7 @@ impl WatchToken {
         if self.places.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
     }
 
-    /// Its encoding.
+    /// Encodes the token as bytes, with a checksum.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32 + 24 * self.places.len());
@@ -132,10 +136,10 @@ impl WatchToken {
         out.into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes a token produced by [`Self::encode`].
     ///
     /// # Errors
-    /// `Invalid` if the bytes are no token.
+    /// Returns `Invalid` if the bytes are not a valid token.
     pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
         let body = bytes.split_last_chunk().filter(|(body, checksum)| hash(body).to_le_bytes() == **checksum);
         let token = body.and_then(|(body, _)| Self::read(Reader::new(bytes.slice(..body.len()))).ok());
@@ -156,7 +160,7 @@ impl WatchToken {
 
         let mut places = Vec::with_capacity(count);
         for _ in 0..count {
-            // The arcs are adjacent, so the token stores only where each one ends.
+            // The arcs are adjacent, so the token only stores the end of each one.
             let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
             let shard = ShardId(reader.varint()?);
             let flags = reader.u8()?;
@@ -173,7 +177,8 @@ impl WatchToken {
 
         reader.finish()?;
 
-        // The format follows from the content. This comparison also refuses formats that this release does not know.
+        // The format version is determined by the content, so this comparison also rejects versions that this release
+        // doesn't know.
         Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
     }
 }

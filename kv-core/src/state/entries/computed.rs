@@ -1,8 +1,9 @@
-//! The writes that a shard computes: those of increments in transactions, and of commands on topics. No entry has their
-//! keys or values, so the state keeps them for the history until the entry is applied.
+//! Writes that a shard computes while applying an entry: increments in transactions, and the writes of topic commands.
+//! The log entry doesn't contain their keys or values, so the state collects them for the watch history until the entry
+//! is fully applied.
 //!
-//! Anybody who may publish can put any record below `topics/`. From level 5 on, no such record lets a small entry write
-//! or hold much.
+//! Any user who may publish can write arbitrary records under `topics/`. From feature level 5, such a forged record
+//! can't make a small log entry write a lot of data or use a lot of memory.
 
 use std::collections::BTreeMap;
 
@@ -23,38 +24,44 @@ use crate::{
     topics::{ExpiredKey, Lookup, PlannedWrite, after_expiry},
 };
 
-/// Each command or expiry may write its partition's head again, and a forged head has up to 1 MiB. So an entry that has
-/// read this many bytes of heads leaves its other work on topics to later entries.
+/// Maximum number of bytes of partition heads that one log entry may read before its remaining topic work is deferred
+/// to later entries. Every topic command or expiry may rewrite its partition's head, and a forged head can be up to 1
+/// MiB.
 const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A record up to this size is harmless even if each key of an entry has one.
+/// Size in bytes up to which a topic record is harmless, even if every key in a log entry has one of this size.
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
-/// The result of the command on a topic, and the revision of each increment.
+/// The result of a transaction's topic command and the revision of each of its increments, or the reason why they were
+/// rejected.
 type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
-/// Whether a timer is larger than its key says, and so is forged. The leader has bounded the expiry by the keys, so
-/// such a timer expires as an ordinary key: its value is neither kept nor written again.
+/// Returns whether a topic timer's value is larger than the size declared in its key, which means that it is forged.
+/// The leader limits an expiry based on the keys alone, so such a timer expires like an ordinary key, and its value is
+/// neither kept nor rewritten.
 pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> bool {
     let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
     let message_bytes = entry.value.as_bytes().len().saturating_sub(VALUE_BYTES_MAX - DELAYED_BYTES_MAX);
     level >= Level::FAIR_EXPIRY && message_bytes as u64 > bytes
 }
 
-/// Whether commands rewrite this record as they do a head, so that it counts for the same bound. Messages and timers
-/// are bounded by their entry, and a head counts when it is read.
+/// Returns whether topic commands rewrite this record in the same way as a partition's head, so that it counts towards
+/// the same limit. Messages and timers are bounded by their log entry instead, and the head itself is charged when it
+/// is read.
 fn extends_a_head(key: &Key) -> bool {
     let Some((_, kind)) = Partition::of_key(key.as_bytes()) else { return false };
     !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Slot(_))
 }
 
 impl Writer<'_> {
-    /// Whether the entry may work on a further partition, or run a further command on one.
+    /// Returns whether the current log entry has budget left to process another topic partition, or to run another
+    /// topic command.
     pub(crate) fn may_read_head(&self) -> bool {
         *self.head_bytes < HEAD_BYTES_MAX || self.header.level < Level::FAIR_EXPIRY
     }
 
-    /// Counts the head of a partition whose keys are about to expire, and the records that are rewritten with it.
-    /// Returns false if the keys have to stay.
+    /// Charges the current log entry for the head of a partition whose keys are about to expire, and for the records
+    /// that are rewritten with it. Returns false if the budget is exhausted, in which case the keys must not expire
+    /// yet.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
         if self.header.level < Level::FAIR_EXPIRY {
             return Ok(true);
@@ -65,7 +72,7 @@ impl Writer<'_> {
             bytes += self.read(key)?.map_or(0, |record| record.entry.value.as_bytes().len());
         }
 
-        // A forger must not be able to delay or reorder the timers of other topics.
+        // Always allow small heads, so that forged records can't delay or reorder the timers of other topics.
         if bytes > SMALL_RECORD_BYTES && !self.may_read_head() {
             return Ok(false);
         }
@@ -73,14 +80,15 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
+    /// Executes a transaction's topic command and its increments of keys in this shard. Either all of them succeed or
+    /// all are rejected.
     #[inline(never)]
     pub(super) fn compute(
         &mut self,
         transaction: &Transaction,
         granted: &[GrantedLock],
     ) -> Result<ComputeResult, StoreError> {
-        // The sums are computed first and written last, so that a refusal of any step leaves all counters unchanged.
+        // Compute the sums first and write them last, so that a rejection at any step leaves all counters unchanged.
         let mut sums = Vec::new();
         let mut revisions = vec![Revision(0); transaction.increments.len()];
         for ((key, by), revision) in transaction.increments.iter().zip(&mut revisions) {
@@ -111,7 +119,7 @@ impl Writer<'_> {
             *self.head_bytes += head_bytes;
             *self.read_bytes += head_bytes;
 
-            // The writes are done before the result is looked at, because the refusal `Again` has writes too.
+            // Perform the writes before checking the result, because the `Again` rejection has writes too.
             plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
             match plan.result {
                 Ok(done) => result = Some(done),
@@ -126,7 +134,7 @@ impl Writer<'_> {
         Ok(Ok((result, revisions)))
     }
 
-    /// Does what follows from keys of topics that have expired.
+    /// Performs the follow-up writes for topic keys that have expired.
     pub(crate) fn handle_expired(&mut self, expired: BTreeMap<Partition, Vec<ExpiredKey>>) -> Result<(), StoreError> {
         for (partition, keys) in expired {
             let moment = self.header.moment();
@@ -160,7 +168,7 @@ impl Writer<'_> {
             }
         };
 
-        // The delete of an absent key draws no revision, and is no change.
+        // Deleting an absent key doesn't consume a revision, and isn't a change.
         if revision > Revision(0) {
             self.computed.push(Change { key, value, revision, place: revision });
         }

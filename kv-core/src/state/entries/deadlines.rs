@@ -1,14 +1,15 @@
-//! Keys with deadlines: the shard's time, the order by deadline, and expiry.
+//! Keys with a TTL: the shard's time, the index by deadline, and expiry.
 //!
-//! A deadline stands in its entry's record. A second record, its *row*, has deadline and key in its own key, so that
-//! rows are in the order in which keys are due. Rows are part of the state like all records: digests cover them, and
-//! checkpoints and splits carry them. So nothing has to rebuild the order, and a row that a key index has lost does not
-//! go unnoticed.
+//! A key's deadline is stored in its entry's record. A second record, the deadline *row*, is keyed by the deadline and
+//! the key, so that rows sort in expiry order. Rows are part of the state like any other record: digests cover them,
+//! and checkpoints and splits include them. The order therefore never has to be rebuilt, and a row that the key index
+//! loses doesn't go unnoticed.
 //!
-//! A put without a time to live does not read the old record, and leaves its row behind. That row goes when it is due.
+//! A put without a TTL doesn't read the existing record, and so leaves any existing row behind. That row is removed
+//! when it becomes due.
 //!
-//! Invariant: a key is gone when an entry says so, never because a clock does. That entry deletes a key only if it
-//! still has the deadline that the leader saw, and the shard's time has reached it.
+//! Invariant: a key is only removed by a log entry, never directly by a clock. That entry only deletes the key if it
+//! still has the deadline that the leader saw, and the shard's time has reached that deadline.
 
 use super::due::{Backlog, BacklogKind};
 use crate::{
@@ -22,28 +23,33 @@ use crate::{
     },
 };
 
-/// A leader of keys with deadlines notes the time in the log after at most so many microseconds without. A crash of all
-/// replicas loses the time since the last note.
+/// Maximum interval in microseconds at which a leader records the shard's time in the Raft log while keys have a TTL.
+/// If all replicas crash, the time since the last record is lost.
 pub const TIME_RECORD_INTERVAL_MICROS_MAX: u64 = 60_000_000;
-/// The same for a key that is nearly due.
+/// Minimum interval in microseconds at which a leader records the shard's time in the Raft log. Applies when a key is
+/// about to expire.
 const TIME_RECORD_INTERVAL_MICROS_MIN: u64 = 1_000_000;
-/// Between the two, such a crash costs the first key one part in so many of the time that it has left.
+/// Between its minimum and maximum, the interval for recording the shard's time is the earliest key's remaining TTL
+/// divided by this value. A crash of all replicas therefore delays that key's expiry by at most this fraction.
 const TIME_RECORD_INTERVAL_DIVISOR: u64 = 30;
 
-/// Where the search for due keys begins. It only saves work, and is in no digest.
+/// Cursors that determine where the search for expired keys starts. They are only an optimization, and are not covered
+/// by the digest.
 #[derive(Clone, Debug)]
 pub(crate) struct Deadlines {
-    /// No row of a deadline in the arc is below this key, except in the backlogs; `None` if there is no other.
+    /// A lower bound on the keys of the shard's deadline rows, other than those in the backlogs. `None` if there are no
+    /// other rows.
     pub(super) first_row: Option<RecordKey>,
     pub(super) backlogs: [Option<Backlog>; BacklogKind::ALL.len()],
-    /// The rows that were added since the last search.
+    /// Number of deadline rows added since the last expiry search.
     pub(super) added_rows: usize,
 }
 
 impl Deadlines {
-    /// For a state whose first row is not known: it was loaded, or its arc has grown.
+    /// Creates cursors for a state whose first deadline row is unknown, because the state was just loaded or its arc
+    /// has grown.
     pub(crate) fn unknown(header: &StateHeader) -> Self {
-        // A shard gets its time with its first deadline.
+        // A shard's time is only set once it gets its first key with a TTL.
         let may_have_rows = header.time > LogTime(0);
         Self {
             first_row: may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES])),
@@ -52,12 +58,12 @@ impl Deadlines {
         }
     }
 
-    /// Whether keys may have deadlines.
+    /// Returns whether any key may have a TTL.
     pub(crate) fn any(&self) -> bool {
         self.first_row.is_some() || self.backlogs.iter().any(Option::is_some)
     }
 
-    /// Whether the leader has to note the time in the log.
+    /// Returns whether the leader should record the shard's time in the Raft log now.
     pub(crate) fn is_time_record_due(&self, header: &StateHeader, now: LogTime) -> bool {
         let passed = self.backlogs.iter().flatten().map(|backlog| &backlog.first_row);
         let Some(first) = passed.chain(&self.first_row).min() else { return false };
@@ -67,7 +73,7 @@ impl Deadlines {
                 .clamp(TIME_RECORD_INTERVAL_MICROS_MIN, TIME_RECORD_INTERVAL_MICROS_MAX)
     }
 
-    /// Replaces the row of a key.
+    /// Updates the deadline index when the deadline of `key` changes from `old` to `new`.
     #[inline]
     pub(crate) fn move_row(
         &mut self,

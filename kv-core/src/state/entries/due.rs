@@ -1,10 +1,11 @@
-//! A leader's search for the keys that are due.
+//! The leader's search for keys that are due to expire.
 //!
-//! Some due keys have to wait: for a lock, or for room on the disk. They must not fill every expiry, and there may be
-//! too many to walk over at each tick. So the search takes only ordinary, unlocked keys directly. It passes all other
-//! rows once, and notes where they lie in a *backlog* of their kind. Each backlog has its own share of an expiry.
+//! Some due keys have to wait for a lock or for disk space. They must not fill up every expiry command, and there may
+//! be too many to rescan on every tick. The search therefore only takes ordinary, unlocked keys directly. It passes
+//! over all other deadline rows once, and records their extent in a *backlog* for their kind. Each backlog gets its own
+//! share of an expiry command.
 //!
-//! Invariant: the delayed messages of a partition go in the order of their rows.
+//! Invariant: a partition's delayed messages expire in the order of their deadline rows.
 
 use super::deadlines::Deadlines;
 use crate::{
@@ -26,49 +27,52 @@ use crate::{
     topics::ExpiredKey,
 };
 
-/// Most keys that expire in one entry. A share has as many if no writes have set deadlines since the last expiry.
+/// Maximum number of keys that expire in one log entry. This is also the size of each share of an expiry batch if no
+/// writes have set a TTL since the last expiry.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
-/// A share takes one more key for each deadline that writes have set since the last expiry, up to this number. So
-/// expiry outruns the writes even where a commit takes long.
+/// Maximum number of extra keys in a share of an expiry batch. A share takes one extra key for each TTL set since the
+/// last expiry, so that expiry keeps up with writes even when commits are slow.
 const EXTRA_KEYS_MAX: usize = 2_048;
-/// A share also ends when its keys reach this size.
+/// Maximum total size in bytes of the keys in one share of an expiry batch.
 const KEY_BYTES_MAX: usize = 512 * 1024;
-/// Bytes of work that one search may take for new rows, and for each backlog.
+/// The work budget in bytes for scanning new deadline rows in one expiry search. Each backlog has a separate budget of
+/// `BACKLOG_SEARCH_BYTES_MAX`.
 const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BACKLOG_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 
 type Row = (LogTime, Key);
 
-/// The result of a search.
+/// The result of a search for keys that are due to expire.
 #[derive(Debug, Default)]
 pub(crate) struct DueKeys {
-    /// The keys of the next expiry with their deadlines, ascending.
+    /// The keys to expire next, with their deadlines, in ascending order.
     pub(crate) rows: Vec<Row>,
-    /// Those that only a lock keeps out of it.
+    /// The keys that are due but can't expire because of a transaction lock.
     pub(crate) locked: Vec<Row>,
-    /// The bytes that its delayed messages will write.
+    /// Number of bytes that will be written when the delayed messages in `rows` expire.
     pub(crate) appended_bytes: u64,
-    /// Whether a share is used up, so that more keys may be due.
+    /// Whether the search hit a batch limit, so that more keys may be due.
     pub(crate) is_full: bool,
 }
 
-/// The kinds of keys. Each has a backlog.
+/// The kinds of expiring keys, each of which has its own backlog of keys that had to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BacklogKind {
-    /// It waits for its own lock.
+    /// A key outside any topic. Its expiry only waits for a lock on the key itself.
     Ordinary,
-    /// An old message, a retry or a clock. It waits for the locks of its partition.
+    /// A topic key: an old message, a retry or a clock. Its expiry waits for any lock in its partition.
     OfTopic,
-    /// It also waits for room, since it is written again under its offset.
+    /// A delayed topic message. Its expiry waits for locks in its partition and also for free space, because the
+    /// message is rewritten under its offset.
     DelayedMessage,
 }
 
 impl BacklogKind {
     pub(super) const ALL: [Self; 3] = [Self::Ordinary, Self::OfTopic, Self::DelayedMessage];
 
-    /// The kind of a key, and whether a lock keeps it from expiring.
+    /// Returns the backlog kind of `key`, and whether a lock currently prevents it from expiring.
     fn of(key: &Key, locks: &Locks, level: Level) -> (Self, bool) {
-        // The kind must not depend on the level, or a raise would hide a row from its backlog.
+        // The kind must not depend on the feature level, or an upgrade would hide a row from its backlog.
         let Some((partition, _)) = ExpiredKey::classify(key, Level::NEWEST) else {
             return (Self::Ordinary, locks.of(key).is_some());
         };
@@ -77,30 +81,31 @@ impl BacklogKind {
     }
 }
 
-/// The bounds of the rows of one kind that searches have passed.
+/// The range of deadline rows of one kind that earlier expiry searches passed over, and that must be revisited.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog {
     pub(super) first_row: RecordKey,
     last_deadline: LogTime,
 }
 
-/// One search. A miss of the key index may end it at any page, and the next search then finds the same keys.
+/// The inputs of one search for expired keys. A cache miss in the key index can abort the search at any page, and the
+/// next search then finds the same keys.
 pub(crate) struct ExpirySearch<'a> {
     pub(crate) header: &'a StateHeader,
     pub(crate) memtables: &'a mut Memtables,
     pub(crate) tree: &'a Tree<'a>,
     pub(crate) locks: &'a Locks,
     pub(crate) now: LogTime,
-    /// The expiry takes no further delayed message once these bytes are reached.
+    /// Limit in bytes on the delayed messages in one expiry batch. No more are added once it is reached.
     pub(crate) appended_bytes_max: u64,
 }
 
-/// The keys that one walk contributes to an expiry.
+/// The keys that one scan, of either the new deadline rows or a backlog, contributes to an expiry batch.
 struct ExpiryShare {
     rows: Vec<Row>,
     count_max: usize,
     key_bytes: usize,
-    /// The work that the walk has left.
+    /// The scan's remaining work budget, in bytes.
     budget: usize,
 }
 
@@ -124,15 +129,16 @@ impl ExpiryShare {
     }
 }
 
-/// Some rows of the shard's own keys. There may be few, because deleted rows count for the bound of a page.
+/// One page of the deadline rows for keys that this shard owns. The page may be nearly empty, because deleted rows
+/// count towards its limit.
 struct Page {
     rows: Vec<Row>,
     next: Option<RecordKey>,
 }
 
 impl Deadlines {
-    /// The first keys that are due. The work is bounded, so it may find none although some are due; the next call goes
-    /// on from there.
+    /// Returns the first batch of keys that are due to expire. The work is bounded, so the result may be empty even
+    /// though some keys are due. The next call continues from where this one stopped.
     pub(crate) fn due(&mut self, search: &mut ExpirySearch<'_>) -> Result<DueKeys, StoreError> {
         let count_max = EXPIRY_KEYS_MAX + self.added_rows.min(EXTRA_KEYS_MAX);
         let mut due = DueKeys::default();
@@ -143,7 +149,7 @@ impl Deadlines {
             if backlog.is_some() {
                 search.walk_backlog(backlog, kind, count_max, &mut due)?.add_to(&mut due);
 
-                // Both walks may have found an ordinary key.
+                // Both scans may have found the same ordinary key.
                 due.rows.sort();
                 due.rows.dedup();
             }
@@ -157,10 +163,11 @@ impl Deadlines {
         Ok(due)
     }
 
-    /// Takes the ordinary keys that are due and unlocked, and leaves the other due keys to the backlogs.
+    /// Scans the deadline rows that are not in a backlog. Collects the ordinary keys that are due and unlocked, and
+    /// adds the other due keys to the backlogs.
     fn walk_new_rows(&mut self, search: &mut ExpirySearch<'_>, count_max: usize) -> Result<ExpiryShare, StoreError> {
-        // The first row may be gone long before its deadline. So before the leader notes the time for that row, the
-        // search checks that it is still there.
+        // The first row may have been deleted long before its deadline. Check that it still exists before the leader
+        // records the time because of it.
         let now = search.now;
         let is_doubted = self.is_time_record_due(search.header, now);
 
@@ -177,8 +184,8 @@ impl Deadlines {
                     continue;
                 }
 
-                // The next search begins at this row, even if it is due. The row stays until its expiry is applied, and
-                // the proposal may be lost.
+                // Start the next search at this row, even if it is due. The row remains until its expiry is applied,
+                // and the proposal may be lost.
                 if share.rows.is_empty() {
                     self.first_row = Some(deadline_key(deadline, &key));
                 }
@@ -196,7 +203,7 @@ impl Deadlines {
         Ok(share)
     }
 
-    /// Widens a backlog to this row.
+    /// Extends the backlog for `kind` to include the deadline row of `key`.
     fn extend_backlog(&mut self, kind: BacklogKind, deadline: LogTime, key: &Key) {
         let mut wider = Backlog { first_row: deadline_key(deadline, key), last_deadline: deadline };
         if let Some(old) = self.backlogs[kind as usize].take() {
@@ -208,7 +215,7 @@ impl Deadlines {
 }
 
 impl ExpirySearch<'_> {
-    /// Takes the keys of a backlog that can go now, and narrows the backlog to the rows that are still there.
+    /// Collects the keys in a backlog that can expire now, and shrinks the backlog to the rows that still exist.
     fn walk_backlog(
         &mut self,
         backlog: &mut Option<Backlog>,
@@ -240,7 +247,8 @@ impl ExpirySearch<'_> {
                     *backlog = Some(Backlog { first_row: deadline_key(deadline, &key), last_deadline });
                 }
 
-                // The time may have gone back since the row was passed, if another replica has led meanwhile.
+                // The time may have gone backwards since the row was added to the backlog, if another replica was the
+                // leader in between.
                 let is_out_of_space =
                     kind == BacklogKind::DelayedMessage && due.appended_bytes >= self.appended_bytes_max;
                 if is_out_of_space || deadline > self.now || share.is_full() {
@@ -265,7 +273,8 @@ impl ExpirySearch<'_> {
         Ok(share)
     }
 
-    /// The rows from this one on; `None` if the share is full, or its walk has no work left.
+    /// Reads a page of deadline rows starting at `from`. Returns `None` if `share` is full or has exhausted its work
+    /// budget.
     fn page(&mut self, from: &[u8], share: &mut ExpiryShare) -> Result<Option<Page>, StoreError> {
         if share.is_full() || !self.memtables.order(&mut share.budget) || share.budget == 0 {
             return Ok(None);
@@ -282,7 +291,7 @@ impl ExpirySearch<'_> {
         let walked = self.memtables.walk(self.tree, &span)?;
         share.budget = share.budget.saturating_sub(walked.cost);
 
-        // The rows of a split child stay here for a while, but only the child may expire their keys.
+        // A child shard's rows remain here for a while after a split, but only the child may expire their keys.
         let header = self.header;
         let is_own = |name: &[u8]| header.arc.is_some_and(|arc| arc.contains(ring::position(name)));
         let rows = walked.records.iter().filter_map(|(row, _)| {
@@ -293,8 +302,8 @@ impl ExpirySearch<'_> {
     }
 }
 
-/// The bytes that the timer of a delayed message writes: the message with its key, and two tombstones. A forged key
-/// may name any size.
+/// Returns the number of bytes written when a delayed message's timer fires: the message with its key, and two
+/// tombstones. The size is capped, because a forged key can declare any size.
 fn written_bytes(key: &Key) -> u64 {
     ExpiredKey::appended_bytes(key).min(VALUE_BYTES_MAX as u64) + 3 * key.as_bytes().len() as u64
 }

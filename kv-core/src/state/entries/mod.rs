@@ -1,6 +1,6 @@
-//! The keys of users: what a write does to one, when it expires, and pages of them in order.
+//! User keys: how writes change them, when they expire, and how they are scanned in order.
 //!
-//! Nothing here looks at sessions or locks: `state/apply.rs` decides whether a command may run.
+//! This module doesn't check sessions or locks. `state/apply.rs` decides whether a command may run.
 
 pub(super) mod computed;
 pub(super) mod deadlines;

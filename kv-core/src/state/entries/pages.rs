@@ -1,4 +1,4 @@
-//! Pages of a shard's entries, in the order of their keys, and pages of their totals.
+//! Reads pages of a shard's entries in key order, and pages of aggregate totals.
 
 use bytes::Bytes;
 
@@ -26,13 +26,14 @@ use crate::{
     storage::disk::{Span, StoreError},
 };
 
-/// A page ends when it has cost so many bytes of work, even without an entry. Deleted keys and those of other arcs
-/// count.
+/// Maximum work for one scan page, in bytes. The page ends at this limit even if it is empty. Deleted keys and keys
+/// outside the requested arc count towards it.
 const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
-/// A page of totals ends after so many records.
+/// Maximum number of records that are aggregated into one page of totals.
 const COUNTED_RECORDS_MAX: usize = 4_096;
 
-/// The first entries of a range in this arc, and the bytes of work that they took. The memtables must be ordered.
+/// Reads the first page of entries in the requested range that lie in `arc`. Also returns the work done, in bytes. The
+/// memtables must be sorted.
 pub(crate) fn page(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -54,7 +55,7 @@ pub(crate) fn page(
         return totals(memtables, tree, &span, grouping, arc);
     }
 
-    // Tombstones and records of other arcs use up a walk without filling the page, so a page may take several walks.
+    // Tombstones and records outside the arc use up a walk without filling the page, so a page may need several walks.
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut cost = 0;
@@ -67,15 +68,15 @@ pub(crate) fn page(
 
         let mut is_full = false;
         for (key, record) in records {
-            // The tree may still have records of a split child, which are stale here.
+            // The tree may still contain stale records that now belong to a child shard.
             if !arc.contains(ring::position(&key[1..])) {
                 continue;
             }
             let found = decode_found(key.slice(1..), record, request.scan.keys_only, now)?;
 
-            // An entry that is too large ends the page before it, so `next` leads to that entry again.
+            // End the page before an entry that is too large, so that `next` points to that entry.
             if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
-                // The copy frees the record, which the key may be a part of.
+                // Copy the key, because it may share a buffer with the large record and keep it alive.
                 let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
                 let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()), groups: Vec::new() };
                 return Ok((page, cost));
@@ -85,14 +86,13 @@ pub(crate) fn page(
             entries.push(found);
             is_full = entries.len() >= count_max || bytes >= bytes_max;
             if is_full {
-                // The walk may have read further records, but the next page must go on from this one.
+                // The walk may have read more records, but the next page must continue from this one.
                 last = Some(key);
                 break;
             }
         }
 
-        // A range includes `from` and excludes `to`. So only a forward scan needs the successor to get past the last
-        // key.
+        // A range includes `from` and excludes `to`, so only a forward scan needs the successor to skip the last key.
         let Some(last) = last else { break };
         let next = if reverse { last } else { successor(&last) };
         if is_full || cost >= PAGE_COST_MAX {
@@ -102,13 +102,14 @@ pub(crate) fn page(
             return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None, groups: Vec::new() }, cost));
         }
         *(if reverse { &mut to } else { &mut from }) = next;
-        // Much of what was read did not count. Larger reads get past it sooner.
+        // Many of the records read were skipped. Read more at a time to get past them sooner.
         count = (count * 2).min(PAGE_ENTRIES_MAX);
     }
     Ok((Page { arc, entries, next: None, left_out: None, groups: Vec::new() }, cost))
 }
 
-/// The totals of the first entries of a span in this arc, and the bytes of work that they took. It copies no entry.
+/// Computes the totals of the first entries in `span` that lie in `arc`, without copying the entries. Also returns the
+/// work done, in bytes.
 fn totals(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -135,8 +136,8 @@ fn totals(
     Ok((Page { arc, entries: Vec::new(), next, left_out: None, groups: tally.finish() }, cost))
 }
 
-/// As [`Memtables::visit`], but begins behind a [gap](crate::state::memtable::gaps), and notes the tombstones before
-/// the first live record as one.
+/// Visits records like [`Memtables::visit`], but skips a known [gap](crate::state::memtable::gaps) of tombstones at the
+/// start of the span. Any tombstones found before the first live record are recorded as a new gap.
 fn visit_entries(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -154,7 +155,7 @@ fn visit_entries(
         return Ok((None, 0));
     }
 
-    // A gap must contain no live record, so only the tombstones before the first one count.
+    // A gap must not contain a live record, so only count the tombstones before the first one.
     let mut tombstones = 0;
     let mut has_met_live = false;
     let mut first_live = None;
@@ -175,7 +176,8 @@ fn visit_entries(
     Ok((last, cost))
 }
 
-/// The range that a walk has passed before its first live record, or up to the last key that it looked at.
+/// Returns the tombstone-only range that a walk covered before its first live record, or up to the last key it visited
+/// if it found none.
 fn passed_gap(span: &Span<'_>, first_live: Option<Bytes>, last: Option<&Bytes>, tombstones: usize) -> Gap {
     let mut from = Bytes::copy_from_slice(span.from);
     let mut to = Bytes::copy_from_slice(span.to);

@@ -1,4 +1,4 @@
-//! Applies writes and transactions to a shard's entries.
+//! Applies writes and transactions to a shard's key-value entries.
 
 use super::deadlines::Deadlines;
 use crate::{
@@ -22,28 +22,29 @@ use crate::{
     topics::Lookup,
 };
 
-/// The parts of a state that a write changes, for the time of one command.
+/// Borrows the parts of a shard's state that a write modifies, for the duration of one command.
 pub(crate) struct Writer<'a> {
     pub(crate) header: &'a mut StateHeader,
     pub(crate) memtables: &'a mut Memtables,
     pub(crate) tree: &'a Tree<'a>,
     pub(crate) deadlines: &'a mut Deadlines,
-    /// Bytes of values that commands have read.
+    /// Running total of the value bytes that commands have read.
     pub(crate) read_bytes: &'a mut usize,
-    /// Bytes of the heads of partitions that the entry has read so far.
+    /// Number of bytes of topic partition heads that the current log entry has read so far.
     pub(crate) head_bytes: &'a mut usize,
-    /// The [computed](super::computed) changes of the entry so far.
+    /// The changes that the current log entry has [computed](super::computed) so far.
     pub(crate) computed: &'a mut Vec<Change>,
 }
 
-/// The record of a user's key, whether or not the key is in the arc.
+/// Looks up the stored record of a user key, regardless of whether this shard owns the key.
 #[inline]
 pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Result<Option<StoredEntry>, StoreError> {
     let record = memtables.get(tree, &entry_key(key))?;
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
 }
 
-/// Stores an entry. No other function does, so this one keeps entries out of the gaps that scans skip.
+/// Writes an entry to the active memtable. All entries are stored through this function, so it also removes the key
+/// from any tombstone gap that scans would skip.
 #[inline]
 pub(crate) fn store(
     memtables: &mut Memtables,
@@ -57,7 +58,7 @@ pub(crate) fn store(
     memtables.active.set_joined(&key, Some([&record_head(revision, deadline), value.as_bytes()]));
 }
 
-/// The deadline after a put, of a key that had the deadline `held`.
+/// Returns a key's deadline after a put with the given `lifetime`. `held` is the key's previous deadline.
 pub(crate) fn deadline_of(lifetime: Lifetime, held: Option<LogTime>, now: LogTime) -> Option<LogTime> {
     match lifetime {
         Lifetime::Forever => None,
@@ -70,7 +71,8 @@ fn deadline_after(ttl: Ttl, now: LogTime) -> LogTime {
     LogTime(now.0.saturating_add(ttl.millis() * 1_000))
 }
 
-/// Runs a rule of topics on the entries. If a lookup fails, the rule sees absent keys, and its result is dropped.
+/// Runs `rule`, a piece of topic logic, with a function that looks up entries. If a lookup fails, `rule` sees keys as
+/// absent, and the error is returned instead of its result.
 pub(crate) fn with_lookup<T>(
     memtables: &Memtables,
     tree: &Tree<'_>,
@@ -85,10 +87,10 @@ pub(crate) fn with_lookup<T>(
 }
 
 impl Writer<'_> {
-    /// Checks the condition of a write, and does it.
+    /// Checks a write's condition, and performs the write if the condition holds.
     pub(crate) fn run(&mut self, write: &Write) -> Result<CachedOutcome, StoreError> {
         let key = &write.key;
-        // The old record may have to be read from the disk, so it is only read if it is needed.
+        // Only read the existing record if it is needed, because it may have to come from disk.
         if let (Action::Put(value), Condition::Always, false) = (&write.action, write.condition, write.return_previous)
         {
             return Ok(CachedOutcome::Written {
@@ -127,7 +129,7 @@ impl Writer<'_> {
             (Action::Increment(by, _), _) => {
                 return Ok(match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
                     Ok(number) => {
-                        // An increment's time to live applies only if it creates the counter.
+                        // An increment's TTL only applies if the increment creates the counter.
                         let deadline = if old.is_some() { held } else { deadline };
                         CachedOutcome::Counted {
                             revision: self.put(key, held, &counter::value_of(number), deadline),
@@ -147,8 +149,8 @@ impl Writer<'_> {
         Ok(CachedOutcome::Written { revision, previous })
     }
 
-    /// The position of the first requirement that does not hold, and the revision of its key. Those of granted keys
-    /// have held.
+    /// Returns the index of the transaction's first unmet requirement, and the current revision of its key. Keys in
+    /// `granted` are skipped, because their requirements were checked when their locks were granted.
     pub(crate) fn first_unmet(
         &mut self,
         transaction: &Transaction,
@@ -164,7 +166,8 @@ impl Writer<'_> {
         Ok(None)
     }
 
-    /// Runs a transaction of so many bytes. Other shards have done their part for the granted keys.
+    /// Executes a transaction whose size is `bytes`. The keys in `granted` are locked in other shards, which handle
+    /// those keys' part of the transaction.
     pub(crate) fn run_transaction(
         &mut self,
         transaction: &Transaction,
@@ -175,7 +178,8 @@ impl Writer<'_> {
             return Ok(CachedOutcome::Transacted(Box::new(Transacted::Unmet { requirement, current })));
         }
 
-        // The reads come before all writes, so they return the old values, and `TooLarge` leaves nothing written.
+        // Perform the reads before any writes, so that they return the old values and `TooLarge` leaves nothing
+        // written.
         let mut reads = Vec::with_capacity(transaction.reads.len());
         for key in &transaction.reads {
             let entry = match find_granted(granted, key) {
@@ -196,17 +200,17 @@ impl Writer<'_> {
             Err(refusal) => return Ok(CachedOutcome::Transacted(Box::new(Transacted::Refused(refusal)))),
         };
 
-        // Nothing below refuses: the transaction writes all its keys or none.
+        // Nothing below can reject the transaction, so it writes either all of its keys or none.
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
-            // The shard that holds the lock does this write, at the revision that the lock has drawn.
+            // The shard that holds the lock performs this write, at the revision assigned to the lock.
             if let Some(lock) = find_granted(granted, &mutation.key) {
                 revisions.push(if lock.is_written { lock.revision } else { Revision(0) });
                 continue;
             }
 
-            // A put without a time to live needs no old record. If the key had a deadline, its row stays until it is
-            // due.
+            // A put without a TTL doesn't need the existing record. If the key had a deadline, its row remains until it
+            // is due.
             let is_blind = matches!(mutation.put, Some((_, Lifetime::Forever)));
             let old = if is_blind { None } else { self.read(&mutation.key)? };
             revisions.push(match &mutation.put {
@@ -229,24 +233,26 @@ impl Writer<'_> {
         Ok(stored)
     }
 
-    /// The deadline of a key that gets this time to live now.
+    /// Returns the deadline for a key that is given `ttl` at the shard's current time.
     pub(super) fn deadline_after(&self, ttl: Ttl) -> LogTime {
         deadline_after(ttl, self.header.time)
     }
 
-    /// Deletes a key if it still has this deadline. Returns the revision of the delete, and the entry that is gone.
+    /// Deletes `key` if its deadline is still `deadline`. Returns the revision of the delete and the deleted entry.
     pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<Option<(Revision, Entry)>, StoreError> {
-        // A write may have given the key another deadline since the leader saw this one.
+        // A write may have changed the key's deadline since the leader saw it.
         let old = self.read(key)?.filter(|stored| stored.deadline == Some(deadline));
         point!(KeyExpired if old.is_some());
         point!(ExpiryOvertaken if old.is_none());
 
-        // The row goes even if the key stays. A put may have left it behind, and it would be due again and again.
+        // Remove the row even if the key is kept. A put may have left the row behind, and it would otherwise be due
+        // forever.
         self.deadlines.move_row(self.memtables, key, Some(deadline), None);
         Ok(old.map(|old| (self.delete(key, Some(&old)), old.entry)))
     }
 
-    /// Does the write that a lock has held: a put, or with `None` a delete. `revision` is that of the lock.
+    /// Performs the write that was pending under a transaction lock: a put, or a delete if `put` is `None`. `revision`
+    /// is the revision assigned to the lock.
     pub(crate) fn write_locked(
         &mut self,
         key: Key,
@@ -265,12 +271,12 @@ impl Writer<'_> {
         store(self.memtables, &key, revision, &value, deadline);
         self.deadlines.move_row(self.memtables, &key, held, deadline);
         *self.read_bytes += value.as_bytes().len();
-        // The client was told the lock's revision. Watches may have passed that one, so the change draws another as its
-        // place.
+        // The client received the lock's revision, but watches may already be past it. Assign a new revision as the
+        // change's position in the watch stream.
         Ok(Some(Change { key, value: Some(value), revision, place: self.header.next_revision() }))
     }
 
-    /// Sets a key at the next revision. `held` is its old deadline, as far as that is known.
+    /// Writes a key at the next revision, and returns that revision. `held` is the key's previous deadline, if known.
     #[inline]
     pub(super) fn put(
         &mut self,
@@ -287,7 +293,7 @@ impl Writer<'_> {
         revision
     }
 
-    /// Deletes a key at the next revision. Returns 0 if it is absent.
+    /// Deletes a key at the next revision, and returns that revision. Returns 0 if the key is absent.
     pub(super) fn delete(&mut self, key: &Key, old: Option<&StoredEntry>) -> Revision {
         let Some(old) = old else { return Revision(0) };
         self.memtables.active.set(&entry_key(key), None);

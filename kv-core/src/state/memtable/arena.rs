@@ -1,41 +1,43 @@
-//! The memory of a memtable's records: keys and values next to each other, in a few large chunks.
+//! The arena that stores a memtable's records, with keys and values packed together in a few large chunks.
 //!
-//! With an allocation for each record, every write would cost an allocation and the release of the old record, and a
-//! dropped memtable would release a hundred thousand at once. Here a new value overwrites the old one where it fits,
-//! and a memtable is released chunk by chunk. A record that does not fit is written again at the end, including its
-//! key, and its old place stays unused until the memtable is dropped. The value then gets at least twice its old room.
-//! So a record moves a dozen times at most, and its old places take at most twice the room of the current one.
+//! If each record had its own allocation, every write would allocate and free the old record, and dropping a memtable
+//! would free a hundred thousand records in one go. In the arena, a new value overwrites the old one in place if it
+//! fits, and a memtable is freed chunk by chunk. A record that doesn't fit is appended again, including its key, and
+//! its old space is wasted until the memtable is dropped. The value then gets at least twice its previous capacity. A
+//! record therefore moves at most a dozen times, and its old copies take at most twice the space of the current one.
 //!
-//! A long value has an allocation of its own, which readers share, because copying it would cost more than counting
-//! references.
+//! A large value has its own allocation, which readers share, because copying it would cost more than reference
+//! counting.
 //!
-//! A pin *seals* the full chunks and the long values, and shares them. Sealed bytes never change, and count for the
-//! memtable until it is dropped. A sealed record is replaced as one that does not fit, but gets no more room.
+//! Pinning a memtable *seals* its full chunks and large values, and shares them with the pin. Sealed bytes never
+//! change, and count towards the memtable's size until it is dropped. A sealed record is replaced like one that doesn't
+//! fit, except that its capacity doesn't grow.
 //!
-//! [`Memtable`](super::table::Memtable) finds records by their keys.
+//! [`Memtable`](super::table::Memtable) provides the lookup by key.
 
 use std::{ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 
-/// Size of a record's header: the lengths of the key and of the room for its value, then the kind and length of the
-/// value. The room is rounded so that every record begins at a multiple of this size.
+/// Size in bytes of a record's header, which holds the key length and the value capacity, followed by the value's kind
+/// and length. The capacity is rounded up so that every record is aligned to this size.
 const HEAD_BYTES: usize = 8;
-/// Size of a chunk once there are many. Every record fits into one, and an offset in it fits into [`OFFSET_BITS`].
+/// Maximum size of an arena chunk in bytes. Every record fits in one chunk, and an offset within a chunk fits in
+/// [`OFFSET_BITS`].
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the first chunk, since most memtables have little data. Each later chunk is as large as all earlier ones
-/// together.
+/// Size of the arena's first chunk in bytes, which is small because most memtables hold little data. Each later chunk
+/// is as large as all earlier ones combined, up to `CHUNK_BYTES`.
 const CHUNK_BYTES_MIN: usize = 512;
-/// Longest value that is stored in a chunk.
+/// Maximum size in bytes of a value that is stored inline in an arena chunk. Larger values get their own allocation.
 pub(super) const INLINE_VALUE_BYTES_MAX: usize = 4096;
-/// Number of bits of a [`RecordOffset`] that have the record's offset in its chunk, in units of 8 bytes.
+/// Number of low bits in a [`RecordOffset`] that hold the record's offset within its chunk, in units of 8 bytes.
 const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 
-/// The position of a record.
+/// The location of a record in a memtable's arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordOffset(pub(crate) u32);
 
-/// A point between two records, or behind the last.
+/// A position for iterating over an arena. It lies between two records, or after the last one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ArenaCursor {
     chunk: usize,
@@ -44,13 +46,13 @@ pub(crate) struct ArenaCursor {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Arena {
-    /// Only the last one grows, up to its initial capacity. It is never sealed.
+    /// The chunks that hold the records. Only the last chunk grows, up to its initial capacity, and it is never sealed.
     chunks: Vec<Chunk>,
     chunk_bytes: usize,
     large_values: Vec<Bytes>,
-    /// Positions in `large_values` that are free.
+    /// Indexes of the unused slots in `large_values`.
     free_large_slots: Vec<u32>,
-    /// So many of the first long values are sealed.
+    /// Number of leading slots in `large_values` that are sealed, and so must not be modified or reused.
     sealed_large_values: usize,
     bytes: usize,
 }
@@ -88,28 +90,29 @@ struct RecordHeader {
     kind: ValueKind,
 }
 
-/// The value of a record.
+/// How a record's value is stored.
 #[derive(Clone, Copy)]
 enum ValueKind {
     Removed,
-    /// The value has this many bytes, and follows the key.
+    /// The value is stored directly after the key, and has this length in bytes.
     Inline(u16),
-    /// The value is at this position in `large_values`.
+    /// The value is stored at this index in `Arena::large_values`.
     Large(u32),
 }
 
 impl Arena {
-    /// Bytes of all records, of unused old places, and of long values. The unused ends of chunks are not counted.
+    /// Returns the arena's size in bytes, including all records, the space wasted by moved records, and large values.
+    /// Unused space at the end of chunks is not counted.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The part of those bytes that long values take.
+    /// Returns the total size of the separately allocated large values, in bytes.
     pub(super) fn large_value_bytes(&self) -> usize {
         self.bytes - self.chunks.iter().map(|chunk| chunk.len()).sum::<usize>()
     }
 
-    /// Seals all records but those of the last chunk, so that a clone shares them.
+    /// Seals all records except those in the last chunk, making them immutable so that a clone can share them.
     pub(crate) fn seal(&mut self) {
         for chunk in self.chunks.iter_mut().rev().skip(1) {
             let Chunk::Open(bytes) = chunk else { break };
@@ -119,20 +122,21 @@ impl Arena {
         self.sealed_large_values = self.large_values.len();
     }
 
-    /// The bytes that a clone copies after a [seal](Self::seal).
+    /// Returns the number of bytes that cloning the arena would copy after a [seal](Self::seal).
     pub(crate) fn copied_bytes(&self) -> usize {
         size_of_val(&self.chunks[..])
             + size_of_val(&self.large_values[..])
             + self.chunks.last().map_or(0, |last| last.len())
     }
 
-    /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
+    /// Appends a record and returns its location. The value is the concatenation of two parts, or `None` for a
+    /// tombstone.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
         let short = value.map_or(0, bytes_of);
         self.add_with_capacity(key, if short > INLINE_VALUE_BYTES_MAX { 0 } else { short }, value)
     }
 
-    /// Replaces the value of a record, and returns the record's new position.
+    /// Replaces a record's value, and returns the record's location, which changes if the record had to move.
     pub(crate) fn replace(&mut self, place: RecordOffset, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
         let head = self.head(place);
         let capacity = usize::from(head.capacity);
@@ -166,13 +170,13 @@ impl Arena {
         place
     }
 
-    /// The key of a record.
+    /// Returns the key of the record at `place`.
     pub(crate) fn key(&self, place: RecordOffset) -> &[u8] {
         let record = self.record(place);
         &record[HEAD_BYTES..][..usize::from(RecordHeader::of(record).key_bytes)]
     }
 
-    /// The key and value of a record; `None` stands for a tombstone.
+    /// Returns the key and value of the record at `place`. The value is `None` for a tombstone.
     pub(crate) fn get(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
         let record = self.record(place);
         let head = RecordHeader::of(record);
@@ -185,7 +189,8 @@ impl Arena {
         (key, value)
     }
 
-    /// The value of a record as independent [`Bytes`]: a copy of a short value, or a reference to a long one.
+    /// Returns a record's value as owned [`Bytes`], or `None` for a tombstone. An inline value is copied, and a large
+    /// value is shared by reference.
     pub(crate) fn share(&self, place: RecordOffset) -> Option<Bytes> {
         match self.head(place).kind {
             ValueKind::Large(number) => Some(self.large_values[number as usize].clone()),
@@ -193,8 +198,8 @@ impl Arena {
         }
     }
 
-    /// The next record from this point on, in the order in which they were added; moves the point behind it. A record
-    /// that has moved comes again, and its old place still has its key.
+    /// Returns the next record after the cursor `point` in insertion order, and advances the cursor. A record that was
+    /// moved is returned again at its new location, and its old location still holds its key.
     pub(crate) fn next_added(&self, point: &mut ArenaCursor) -> Option<RecordOffset> {
         if !self.has_records_after(*point) {
             return None;
@@ -208,7 +213,7 @@ impl Arena {
         Some(place)
     }
 
-    /// Whether records were added behind this point.
+    /// Returns whether there are any records after the cursor `point`.
     pub(crate) fn has_records_after(&self, point: ArenaCursor) -> bool {
         self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
     }
@@ -238,7 +243,8 @@ impl Arena {
         place_at(number, at)
     }
 
-    /// Stores a value if it is long, and returns its description for the record's header.
+    /// Returns the `ValueKind` for a record's header, first storing the value in its own allocation if it is too large
+    /// to be inline.
     fn store(&mut self, value: Option<[&[u8]; 2]>) -> ValueKind {
         let Some(parts) = value else { return ValueKind::Removed };
         let bytes = bytes_of(parts);
@@ -260,7 +266,7 @@ impl Arena {
         ValueKind::Large(number)
     }
 
-    /// The number of a chunk that has room for this many bytes.
+    /// Returns the index of a chunk with space for `bytes` more bytes, allocating a new chunk if necessary.
     fn chunk_with_capacity(&mut self, bytes: usize) -> usize {
         let held = self.chunks.last().map_or(0, |last| last.len());
         if self.chunks.is_empty() || held + bytes > self.chunk_bytes {
@@ -275,7 +281,7 @@ impl Arena {
         RecordHeader::of(self.record(place))
     }
 
-    /// The bytes of the chunk from this record on.
+    /// Returns the bytes from the start of the record at `place` to the end of its chunk.
     fn record(&self, place: RecordOffset) -> &[u8] {
         let (chunk, at) = split(place);
         &self.chunks[chunk][at..]
@@ -308,7 +314,7 @@ impl RecordHeader {
         (u64::from(self.key_bytes) | (u64::from(self.capacity) << 16) | (u64::from(value) << 32)).to_le_bytes()
     }
 
-    /// The bit that marks a long value.
+    /// The bit in a record's header that marks a separately allocated large value.
     const LARGE_FLAG: u32 = 1 << 31;
 }
 
@@ -350,7 +356,7 @@ mod tests {
         assert_ne!(moved, place);
         assert_eq!(arena.get(moved), (&b"key"[..], Some(&b"123456"[..])));
         assert_eq!(arena.get(next), (&b"next"[..], Some(&b"unharmed"[..])));
-        // The value has twice its old room, and the rest of the last unit of 8 bytes.
+        // The value now has twice its old capacity, rounded up to the 8-byte alignment.
         assert_eq!(arena.replace(moved, b"key", Some([b"1234567890", b""])), moved);
     }
 
@@ -381,7 +387,7 @@ mod tests {
         assert_eq!(arena.replace(place, b"key", None), place);
         assert!(shared.is_unique());
         assert_eq!(arena.share(place), None);
-        // The position of the removed value is used again.
+        // The removed value's slot is reused.
         assert_eq!(arena.replace(place, b"key", Some([&value(6000), b""])), place);
         assert_eq!((arena.large_values.len(), arena.free_large_slots.len()), (2, 0));
         assert_eq!(arena.get(other).1, Some(&value(5000)[..]));

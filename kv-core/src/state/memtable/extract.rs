@@ -1,6 +1,7 @@
-//! Copies the entries of some ranges out of a pin's memtables, in steps of a bounded length.
+//! Incrementally copies the entries in a set of key ranges out of a pin's memtables, with a bounded amount of work per
+//! step.
 //!
-//! Tombstones are copied too, since they hide records of the pin's files.
+//! Tombstones are copied too, because they shadow records in the pin's checkpoint files.
 
 use super::{
     arena::ArenaCursor,
@@ -9,18 +10,19 @@ use super::{
 };
 use crate::{model::range::RangeSet, state::record::SPACE_ENTRIES};
 
-/// An estimate looks at so many records of each memtable.
+/// Number of records sampled from each memtable to estimate the size of a copy.
 const SAMPLES: usize = 128;
-/// The memory of a record beside its key and value: its header, its slot, and its place in the order.
+/// Memory used by a memtable record in addition to its key and value, in bytes: its header, its hash table slot and its
+/// element in the sorted order.
 const RECORD_OVERHEAD_BYTES: usize = 32;
-/// The work of passing a record, in bytes.
+/// The work charged for visiting a record, whether or not it is copied, in bytes.
 const PASS_COST_BYTES: usize = 32;
 
-/// A copy that is under way. Its memtables must not change meanwhile.
+/// An in-progress copy of some key ranges out of a pin's memtables. The memtables must not change until it completes.
 #[derive(Clone, Debug)]
 pub(crate) struct RangeExtractor {
     copy: Memtable,
-    /// How far each memtable is copied, the newest first.
+    /// The copy's progress through each memtable, newest first.
     cursors: [ArenaCursor; 2],
 }
 
@@ -29,7 +31,8 @@ impl RangeExtractor {
         Self { copy: Memtable::with_seed(memtables.active.seed()), cursors: Default::default() }
     }
 
-    /// The memory that a pin of these keys needs, about: that of a copy, or of the memtables if that is less.
+    /// Estimates the memory in bytes that a pin restricted to `keys` needs. This is the size of a copy of those keys,
+    /// or of the whole memtables if that is smaller.
     pub(crate) fn estimate(memtables: &Memtables, keys: &RangeSet) -> usize {
         let whole_bytes = memtables.footprint().bytes();
         if keys.has_all_keys() {
@@ -42,12 +45,12 @@ impl RangeExtractor {
         whole_bytes.min(memtables.newest_first().map(|table| table.estimate(SAMPLES, weigh)).sum())
     }
 
-    /// The memory of the copy so far.
+    /// Returns the memory used by the copy so far, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.copy.bytes() + self.copy.slot_bytes() + self.copy.order_bytes()
     }
 
-    /// Copies until the budget of bytes is used up. Returns whether the copy is complete.
+    /// Continues copying until `budget` (in bytes) runs out. Returns whether the copy is complete.
     pub(crate) fn advance(&mut self, memtables: &Memtables, keys: &RangeSet, budget: &mut usize) -> bool {
         for (table, point) in memtables.newest_first().zip(&mut self.cursors) {
             while *budget > 0
@@ -58,7 +61,7 @@ impl RangeExtractor {
                 if is_wanted(key, keys) {
                     cost += RECORD_COST_BYTES + key.len() + value.map_or(0, <[u8]>::len);
 
-                    // A record may have moved on from this place, or a newer memtable may have replaced it.
+                    // Skip a record that has moved away from this location, or that is shadowed by a newer memtable.
                     if table.place_of(key) == Some(place) && self.copy.place_of(key).is_none() {
                         self.copy.set(key, value);
                     }
@@ -72,7 +75,7 @@ impl RangeExtractor {
         true
     }
 
-    /// Puts the complete copy in the place of the memtables, and returns those.
+    /// Replaces the memtables with the completed copy, and returns the old memtables.
     pub(crate) fn finish(self, memtables: &mut Memtables) -> Vec<FrozenMemtable> {
         memtables.replace_all(self.copy)
     }

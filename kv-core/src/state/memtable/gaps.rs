@@ -1,23 +1,25 @@
-//! Gaps: ranges of entries in which a scan has found only tombstones, and which later scans skip.
+//! Gaps: key ranges in which a scan found only tombstones, and which later scans can skip.
 //!
-//! Only a base merge drops tombstones, and beside other data it may never be due. Without gaps, each look at the head
-//! of a queue would pass all keys that were ever taken from it.
+//! Only a major compaction drops tombstones, and in a shard that also holds other data, one may never be triggered.
+//! Without gaps, every read of the head of a queue would have to scan past all keys ever removed from it.
 //!
-//! Invariant: no gap contains a live record. Gaps only save work, and are in no digest or file.
+//! Invariant: a gap never contains a live record. Gaps are only an optimization, and are neither persisted nor covered
+//! by the digest.
 
 use bytes::Bytes;
 
-/// Most gaps of a replica. The one that was used longest ago gives way.
+/// Maximum number of tombstone gaps per replica. The least recently used one is evicted.
 const GAPS_MAX: usize = 8;
-/// A gap of fewer tombstones saves little. Only the newest of those is kept, since the next walk may extend it.
+/// Minimum number of tombstones for a gap to be worth keeping. Of the smaller gaps, only the newest is kept, because
+/// the next scan may extend it.
 const TOMBSTONES_MIN: usize = 64;
 
-/// The keys from `from` on and below `to`.
+/// A key range that contains only tombstones, from `from` (inclusive) to `to` (exclusive).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub(crate) from: Bytes,
     pub(crate) to: Bytes,
-    /// The tombstones that scans have passed in it.
+    /// Number of tombstones that scans have found in the gap.
     pub(crate) tombstones: usize,
 }
 
@@ -27,17 +29,18 @@ impl Gap {
     }
 }
 
-/// The gaps of a replica, of which no two touch. The last was used most recently.
+/// A replica's cache of tombstone-only key ranges, with the most recently used one last. No two gaps overlap or are
+/// adjacent.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gaps(Vec<Gap>);
 
 impl Gaps {
-    /// The gap in which a walk from this key upwards would begin.
+    /// Returns the gap in which a forward scan from `key` would start, and marks it as recently used.
     pub(crate) fn at(&mut self, key: &[u8]) -> Option<&Gap> {
         self.find(|gap| gap.contains(key))
     }
 
-    /// The gap in which a walk would begin that goes downwards from below this key.
+    /// Returns the gap in which a reverse scan from just below `key` would start, and marks it as recently used.
     pub(crate) fn below(&mut self, key: &[u8]) -> Option<&Gap> {
         self.find(|gap| *gap.from < *key && *key <= *gap.to)
     }
@@ -49,7 +52,7 @@ impl Gaps {
         self.0.last()
     }
 
-    /// Adds a range without a live record, and unites it with the gaps that it touches.
+    /// Adds a key range that has no live records, merging it with any gaps that it overlaps or adjoins.
     pub(crate) fn add(&mut self, mut new: Gap) {
         self.0.retain(|old| {
             let touches = old.from <= new.to && new.from <= old.to;
@@ -61,14 +64,15 @@ impl Gaps {
             !touches && old.tombstones >= TOMBSTONES_MIN
         });
 
-        // A small gap pushes out no large one. It may exceed the bound, until the next call drops or extends it.
+        // A small gap never evicts a large one. It may exceed the limit until the next call drops or extends it.
         if self.0.len() == GAPS_MAX && new.tombstones >= TOMBSTONES_MIN {
             self.0.remove(0);
         }
         self.0.push(new);
     }
 
-    /// A record is stored under this key. Queues grow upwards, so the tombstones are in the lower part of its gap.
+    /// Truncates the gap that contains `key`, if any, because a record is being written there. The lower part is kept,
+    /// since queues grow upwards and leave their tombstones below.
     #[inline]
     pub(crate) fn cut(&mut self, key: &[u8]) {
         if !self.0.is_empty() {

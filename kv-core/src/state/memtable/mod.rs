@@ -1,4 +1,4 @@
-//! The memtables: the records that changed since the last checkpoint, and the lookup that goes through them to the key
+//! Memtables, which hold the records changed since the last checkpoint, and the lookup path through them to the key
 //! index.
 
 mod arena;

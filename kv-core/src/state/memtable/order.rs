@@ -1,8 +1,8 @@
-//! The order of a memtable's keys, for scans.
+//! A lazily built sorted order of a memtable's keys, for scans.
 //!
-//! A memtable has none until a scan comes, and a write never touches it. The order consists of sorted runs of a bounded
-//! length, so that each step of making it takes a bounded time. A scan first has the records that were added since the
-//! last one sorted into the last run. It then merges the runs as it reads.
+//! A memtable has no order until it is scanned, and writes never update it. The order consists of sorted runs of
+//! bounded length, so that each step of building it takes bounded time. A scan first sorts the records added since the
+//! previous scan into the last run, and then merges the runs as it reads.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
@@ -12,29 +12,30 @@ use super::{
 };
 use crate::storage::disk::Span;
 
-/// Most records of a run. Sorting them takes about half a millisecond.
+/// Maximum number of records in a sorted run. Sorting a full run takes about half a millisecond.
 pub(crate) const RUN_RECORDS_MAX: usize = 4_096;
 
-/// The order of one memtable's keys.
+/// The sorted order of one memtable's keys, stored as a list of sorted runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyOrder {
     runs: Vec<Vec<RecordOffset>>,
-    /// The records up to here are in the runs.
+    /// The arena position up to which records have been added to the runs.
     end: ArenaCursor,
 }
 
 impl KeyOrder {
-    /// Whether it has all keys of its memtable.
+    /// Returns whether the order includes every key in `table`.
     pub(crate) fn is_complete(&self, table: &Memtable) -> bool {
         !table.records.has_records_after(self.end)
     }
 
-    /// Fills the last run, or a new one, with records that are missing. Returns the length of that run.
+    /// Adds unsorted records to the last run, or to a new run if that one is full, and sorts it. Returns the run's
+    /// length.
     pub(crate) fn step(&mut self, table: &Memtable, run_records_max: usize) -> usize {
         let mut run = self.runs.pop_if(|last| last.len() < run_records_max).unwrap_or_default();
         let capacity = run_records_max - run.len();
         run.extend(std::iter::from_fn(|| table.records.next_added(&mut self.end)).take(capacity));
-        // The stable sort finds the part that is sorted already.
+        // The stable sort takes advantage of the already sorted prefix.
         run.sort_by(|a, b| table.records.key(*a).cmp(table.records.key(*b)));
         let records = run.len();
         self.runs.push(run);
@@ -42,10 +43,10 @@ impl KeyOrder {
     }
 }
 
-/// The keys of some memtables within a span, in its direction, each once.
+/// A merging iterator over the keys of several memtables within a span. Yields each key once, in the span's direction.
 pub(crate) struct MergedKeys<'a>(BinaryHeap<Run<'a>>);
 
-/// The rest of a run. The greatest one has the next key.
+/// The remaining keys of one sorted run, as an element of the merge heap. The greatest run holds the next key.
 struct Run<'a> {
     key: &'a [u8],
     rest: &'a [RecordOffset],
@@ -63,12 +64,12 @@ impl<'a> MergedKeys<'a> {
         Self(within.collect())
     }
 
-    /// The next key.
+    /// Returns the next key without consuming it.
     pub(crate) fn peek(&self) -> Option<&'a [u8]> {
         self.0.peek().map(|run| run.key)
     }
 
-    /// Goes behind a key, if it is the next. Returns whether it was.
+    /// Consumes `key` if it is the next key, and returns whether it was.
     pub(crate) fn skip_key(&mut self, key: &[u8]) -> bool {
         let is_next = self.peek() == Some(key);
         while self.peek() == Some(key)

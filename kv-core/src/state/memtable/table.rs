@@ -1,15 +1,14 @@
-//! A set of changed records, found by a hash of their keys.
+//! The memtable: a hash table of changed records.
 //!
-//! Every write sets a record here and most reads look one up, so no other part of a node's memory is accessed as often.
-//! An ordered map would compare a key with a dozen others, all in different places of memory. The hash table compares
-//! it with the one that has the same hash. The records are sorted by [`Memtable::order`] when the memtable is written
-//! to a checkpoint, and by [`order`](super::order) if a scan comes.
+//! Every write sets a record here and most reads look one up, which makes this the most frequently accessed memory on a
+//! node. An ordered map would compare a key with a dozen others scattered across memory, while the hash table only
+//! compares it with the key that has the same hash. The records are sorted by [`Memtable::order`] when the memtable is
+//! written to a checkpoint, and by [`order`](super::order) when it is scanned.
 //!
-//! Records are never removed, since a deleted one becomes a tombstone. This keeps the probing simple. The content of a
-//! memtable does not depend on the order in which records were set. The number of bytes does, but that only matters to
-//! the replica itself.
+//! Records are never removed, since a delete leaves a tombstone. This keeps probing simple. A memtable's contents don't
+//! depend on the order in which records were set. Its size in bytes does, but that only matters to the local replica.
 //!
-//! The hash has a seed that differs on each node and at each start, so that keys which collide on one do not collide on
+//! The hash seed differs between nodes and between restarts, so that keys that collide on one node don't collide on
 //! another. *Caveat*: XXH3 is not a cryptographic keyed hash. An attacker who learns the seed can choose keys that make
 //! lookups slow.
 
@@ -20,26 +19,26 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::arena::{Arena, INLINE_VALUE_BYTES_MAX, RecordOffset};
 
-/// Number of slots of the first index. It is a power of two, as all later sizes are.
+/// Initial number of slots in a memtable's hash table. Like all later sizes, it is a power of two.
 const SLOTS_MIN: usize = 16;
 
-/// A set of changed records. Each key has a value, or a tombstone if it was deleted.
+/// An in-memory table of changed records. Each key maps to a value, or to a tombstone if it was deleted.
 #[derive(Clone, Debug, Default)]
 pub struct Memtable {
     seed: u64,
     pub(crate) records: Arena,
     slots: Vec<Slot>,
-    /// Number of records, which is that of used slots.
+    /// Number of records in the memtable, which equals the number of occupied slots.
     count: usize,
 }
 
-/// A memtable that accepts no more writes. The turn and the checkpoint thread share it.
+/// An immutable memtable, shared between the event loop and the checkpoint thread.
 pub type FrozenMemtable = Arc<Memtable>;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
     hash: u32,
-    /// The record's place plus one; 0 if the slot is free.
+    /// The record's arena offset plus one, or 0 if the slot is empty.
     record: u32,
 }
 
@@ -54,7 +53,7 @@ impl Slot {
 }
 
 impl Memtable {
-    /// An empty memtable whose hash has this seed.
+    /// Creates an empty memtable with the given hash seed.
     #[must_use]
     pub fn with_seed(seed: u64) -> Self {
         Self { seed, ..Self::default() }
@@ -64,14 +63,14 @@ impl Memtable {
         self.seed
     }
 
-    /// Sets a record; `None` sets a tombstone.
+    /// Sets the value for `key`. A value of `None` writes a tombstone.
     pub fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
         self.set_joined(key, value.map(|value| [value, b""]));
     }
 
-    /// The same, with a value in two parts.
+    /// Sets the value for `key` to the concatenation of two parts. A value of `None` writes a tombstone.
     pub fn set_joined(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) {
-        // Beyond three quarters the probe sequences become long.
+        // Probe sequences get long above a load factor of 75%.
         if self.count * 4 >= self.slots.len() * 3 {
             self.grow();
         }
@@ -88,7 +87,7 @@ impl Memtable {
         }
     }
 
-    /// The value of a key; `None` if the memtable has no record of it, `Some(None)` if it has a tombstone.
+    /// Looks up `key`. Returns `None` if the memtable has no record for it, and `Some(None)` if it has a tombstone.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         Some(self.records.share(self.place_of(key)?))
@@ -102,13 +101,13 @@ impl Memtable {
         self.find(self.hash_of(key), key).ok().map(|(_, place)| place)
     }
 
-    /// Number of bytes of its keys and values, including places that values have outgrown.
+    /// Returns the size of the memtable's keys and values in bytes, including space wasted by records that were moved.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.records.bytes()
     }
 
-    /// The bytes that a clone copies once the records are sealed.
+    /// Returns the number of bytes that cloning the memtable would copy once its records are sealed.
     pub(super) fn copied_bytes(&self) -> usize {
         self.slot_bytes() + self.records.copied_bytes()
     }
@@ -117,13 +116,13 @@ impl Memtable {
         size_of_val(&self.slots[..])
     }
 
-    /// The bytes of its [order](super::order), about.
+    /// Returns the approximate size in bytes of the memtable's sorted [order](super::order).
     pub(super) fn order_bytes(&self) -> usize {
         self.count * size_of::<RecordOffset>()
     }
 
-    /// Estimates the bytes that `weigh` gives all records, from so many in the first slots. The hash makes these a
-    /// random sample.
+    /// Estimates the sum of `weigh` over all records, from the first `samples` records in the hash table. Hashing makes
+    /// these a random sample.
     pub(super) fn estimate(&self, samples: usize, weigh: impl Fn(&[u8], Option<&[u8]>) -> usize) -> usize {
         let sample = self.slots.iter().filter_map(|slot| slot.place()).take(samples).map(|place| self.record(place));
         let mut sums = [0_usize; 2];
@@ -132,15 +131,16 @@ impl Memtable {
             sums[usize::from(is_long)] += weigh(key, value);
         }
 
-        // One of a few long values among many short ones must not pass for hundreds.
+        // Cap the estimate for large values, so that a rare one in the sample isn't extrapolated to hundreds.
         let [short, long] = sums.map(|sum| sum.saturating_mul(self.count) / self.count.clamp(1, samples));
         short + long.min(self.records.large_value_bytes())
     }
 
-    /// The places of its records, ascending by key, for [`Memtable::record`].
+    /// Returns the locations of all records in ascending key order, for use with [`Memtable::record`].
     #[must_use]
     pub fn order(&self) -> Vec<RecordOffset> {
-        // The keys are scattered over megabytes. With their first bytes at hand, most comparisons miss no CPU cache.
+        // The keys are scattered over megabytes of memory. Storing their first bytes inline avoids a CPU cache miss in
+        // most comparisons.
         let key = |place: RecordOffset| self.records.key(place);
         let mut order = Vec::with_capacity(self.count);
         order.extend(self.slots.iter().filter_map(|slot| slot.place()).map(|place| (prefix_of(key(place)), place)));
@@ -150,22 +150,22 @@ impl Memtable {
         order.iter().map(|(_, place)| *place).collect()
     }
 
-    /// The key and value of the record at this place; `None` stands for a tombstone.
+    /// Returns the key and value of the record at `place`. The value is `None` for a tombstone.
     ///
     /// # Panics
-    /// Possibly, if the place is not from this memtable.
+    /// May panic if `place` is not from this memtable.
     #[must_use]
     pub fn record(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
         self.records.get(place)
     }
 
-    /// Its records, ascending by key.
+    /// Returns an iterator over the records in ascending key order.
     pub fn sorted(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.order().into_iter().map(|place| self.record(place))
     }
 
-    /// The slot and place of the record with this key, or as an error the free slot where the search ends. There must
-    /// be a free slot.
+    /// Probes the hash table for `key`. Returns `Ok` with the slot and record location if it is found, and otherwise
+    /// `Err` with the empty slot where the probe ended. The table must have at least one empty slot.
     fn find(&self, hash: u32, key: &[u8]) -> Result<(usize, RecordOffset), usize> {
         debug_assert!(self.count < self.slots.len(), "a free slot ends every probe sequence");
         let mask = self.slots.len() - 1;
@@ -185,12 +185,12 @@ impl Memtable {
         xxh3_64_with_seed(key, self.seed) as u32
     }
 
-    /// Doubles the number of slots.
+    /// Doubles the number of slots in the hash table.
     fn grow(&mut self) {
         let slots = vec![Slot::default(); (self.slots.len() * 2).max(SLOTS_MIN)];
         let mask = slots.len() - 1;
 
-        // Each slot has its hash, so no key has to be read or hashed again.
+        // Each slot stores its hash, so no key has to be read or rehashed.
         for slot in std::mem::replace(&mut self.slots, slots).into_iter().filter(|slot| slot.record > 0) {
             let mut at = slot.hash as usize & mask;
             while self.slots[at].record > 0 {
@@ -201,7 +201,7 @@ impl Memtable {
     }
 }
 
-/// The first 16 bytes of a key, as numbers that have the order of the keys.
+/// Returns the first 16 bytes of `key`, padded with zeros, as integers that sort in the same order as the keys.
 fn prefix_of(key: &[u8]) -> (u64, u64) {
     let mut prefix = [0; 16];
     let count = key.len().min(prefix.len());
@@ -220,7 +220,7 @@ mod tests {
     fn keys_that_collide_under_one_seed_do_not_under_another() {
         let one = Memtable::with_seed(1);
         let other = Memtable::with_seed(2);
-        // Of 2,000 keys a few hundred pairs have the same 16 bits of the hash.
+        // Among 2,000 keys, a few dozen pairs collide in 16 bits of the hash.
         let mut met: BTreeMap<u16, String> = BTreeMap::new();
         let mut pairs = Vec::new();
         for key in (0..2_000).map(|number| format!("key{number}")) {
@@ -247,7 +247,7 @@ mod tests {
                     0 => vec![b'k'; 4_097],
                     number => format!("key{number}").into_bytes(),
                 };
-                // Lengths around the one from which values have their own allocation, and far from it.
+                // Use lengths both near and far from the threshold at which a value gets its own allocation.
                 let length = [random() % 50, 4_090 + random() % 12, random() % 10_000][(random() % 3) as usize];
                 let value = (random() % 10 > 2).then(|| (0..length).map(|_| random() as u8).collect::<Vec<u8>>());
                 let head = value.as_ref().map_or(0, |value| random() as usize % (value.len() + 1));
@@ -272,7 +272,7 @@ mod tests {
     fn keys_of_one_hash_are_kept_apart() {
         let mut table = Memtable::default();
         (0..4).for_each(|number: u8| table.set(&[number], Some(&[number])));
-        // All records get the hash of the first one, so that each is found only after those before it.
+        // Give all records the first record's hash, so that each is only found by probing past the earlier ones.
         let hash = table.hash_of(&[0]);
         let places = table.order();
         table.slots.fill(Slot::default());
@@ -287,7 +287,7 @@ mod tests {
         assert!(table.find(hash, &[9]).is_err());
     }
 
-    /// A simple generator of pseudo-random numbers.
+    /// Returns a simple pseudo-random number generator (an LCG).
     fn numbers(mut seed: u64) -> impl FnMut() -> u64 {
         move || {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

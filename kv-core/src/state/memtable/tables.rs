@@ -1,7 +1,7 @@
-//! The lookup of records: first in the active memtable, then in the frozen memtable, then in the tree of the key index.
+//! The read path for records: first the active memtable, then the frozen memtable, and then the replica's tree in the
+//! key index.
 //!
-//! The memtables also have tombstones, so that a record that was deleted after the tree was written is not found in the
-//! tree.
+//! The memtables include tombstones, which shadow records that were deleted after they were written to the tree.
 
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
@@ -20,28 +20,30 @@ use crate::{
     storage::disk::{Scanned, Span, StoreError},
 };
 
-/// Most deleted records that one [`Memtables::walk`] passes.
+/// Maximum number of tombstones that one [`Memtables::walk`] skips before it stops.
 const TOMBSTONES_MAX: usize = 4_096;
-/// Bytes for which a record counts beside its own, where the work of a turn is bounded.
+/// The fixed cost in bytes that each record is charged against an event loop turn's work budget, in addition to its
+/// size.
 pub(crate) const RECORD_COST_BYTES: usize = 128;
 
-/// The first records of a span.
+/// The first live records in a key span, as returned by `Memtables::walk`.
 pub(crate) struct WalkResult {
     pub(crate) records: Vec<(Bytes, Bytes)>,
-    /// If more may follow: the last key that was looked at.
+    /// The last key visited, if more records may follow.
     pub(crate) last: Option<Bytes>,
-    /// The work that it took, in bytes.
+    /// The work that the walk did, in bytes.
     pub(crate) cost: usize,
 }
 
-/// A record or a tombstone, where a walk has met it. Nothing is copied yet.
+/// A record or tombstone visited during a scan, from either the key index or a memtable. Its data has not been copied
+/// yet.
 pub(crate) enum VisitedRecord<'a> {
     Stored(Bytes, Option<Bytes>),
     Changed(&'a Memtable, RecordOffset),
 }
 
 impl VisitedRecord<'_> {
-    /// Its key and its value; `None` for a tombstone.
+    /// Returns the record's key and value. The value is `None` for a tombstone.
     #[inline]
     pub(crate) fn get(&self) -> (&[u8], Option<&[u8]>) {
         match self {
@@ -60,12 +62,13 @@ impl VisitedRecord<'_> {
     }
 }
 
-/// The memory of a pin's memtables.
+/// The memory that a pin (a point-in-time view of a shard) uses for its memtables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Footprint {
-    /// The active and the frozen memtable, each with its number within its state and the bytes of its records.
+    /// The active and frozen memtables that the pin shares with the state, each as its sequence number within that
+    /// state and its size in bytes.
     pub(crate) shared: [Option<(u64, usize)>; 2],
-    /// The bytes that the pin shares with nobody.
+    /// Number of bytes that belong to the pin alone.
     pub(crate) copied_bytes: usize,
 }
 
@@ -74,7 +77,7 @@ impl Footprint {
         self.copied_bytes + self.shared.iter().flatten().map(|(_, bytes)| bytes).sum::<usize>()
     }
 
-    /// The same without the memtables that a later footprint of the state still has.
+    /// Returns this footprint without the memtables that `later`, a later footprint of the same state, still includes.
     pub(crate) fn without(self, later: Self) -> Self {
         let is_gone = |number: u64| later.shared.iter().flatten().all(|(other, _)| *other != number);
         Self { shared: self.shared.map(|table| table.filter(|(number, _)| is_gone(*number))), ..self }
@@ -84,22 +87,22 @@ impl Footprint {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memtables {
     seed: u64,
-    /// The number of the active memtable: how many were frozen before it.
+    /// The active memtable's sequence number, which is the number of memtables frozen before it.
     number: u64,
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: KeyOrder,
     frozen_order: KeyOrder,
-    /// Records of the tree that the next entry reads. They are right until it is applied: a checkpoint changes only
-    /// keys of the frozen memtable, which has none of these.
+    /// Records prefetched from the key index for the next log entry. They stay valid until that entry is applied,
+    /// because a checkpoint only changes keys in the frozen memtable, which contains none of these.
     prefetched: BTreeMap<RecordKey, Option<Bytes>>,
     prefetched_bytes: usize,
-    /// Scans add to these, although they only read the state.
+    /// Known tombstone-only key ranges. This is a `RefCell` because scans add to it while only reading the state.
     pub(crate) gaps: RefCell<Gaps>,
 }
 
 impl Memtables {
-    /// Empty memtables whose hashes have this seed.
+    /// Creates empty memtables with the given hash seed.
     pub(crate) fn with_seed(seed: u64) -> Self {
         Self { seed, active: Memtable::with_seed(seed), ..Self::default() }
     }
@@ -108,17 +111,19 @@ impl Memtables {
         self.get_changed(key).map_or_else(|| self.prefetched.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
     }
 
-    /// The result of a lookup of this key, if that ends before the tree.
+    /// Looks up `key` in the memtables and the prefetched records. Returns `None` if the lookup would need the key
+    /// index, and `Some(None)` if the key is known to be absent.
     pub(crate) fn get_in_memory(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.get_changed(key).or_else(|| self.prefetched.get(key).cloned())
     }
 
-    /// Whether a lookup of this key ends before the tree.
+    /// Returns whether a lookup of `key` can be served from the memtables or the prefetched records, without the key
+    /// index.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
         self.get_changed(key).is_some() || self.prefetched.contains_key(key)
     }
 
-    /// See [`ShardState::prefetch`](crate::state::ShardState::prefetch).
+    /// Prefetches a record for the next log entry. See [`ShardState::prefetch`](crate::state::ShardState::prefetch).
     pub(crate) fn prefetch(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         if self.has(key) {
             return Ok(0);
@@ -155,7 +160,7 @@ impl Memtables {
         Some(table)
     }
 
-    /// Memtables with the same records, which later writes to either side don't reach.
+    /// Returns a snapshot of the memtables. Later writes to either copy don't affect the other.
     pub(crate) fn pin(&mut self) -> Self {
         self.active.records.seal();
         let mut pinned = self.clone();
@@ -163,19 +168,19 @@ impl Memtables {
         pinned
     }
 
-    /// The active memtable, and then the frozen one.
+    /// Returns the active memtable, followed by the frozen one if there is one.
     pub(super) fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
         [&self.active].into_iter().chain(self.frozen.as_ref().map(|(_, table)| &**table))
     }
 
-    /// Puts one memtable in the place of all, and returns those.
+    /// Replaces all memtables with `active`, and returns the old ones.
     pub(super) fn replace_all(&mut self, active: Memtable) -> Vec<FrozenMemtable> {
         let new = Self { active, gaps: RefCell::new(self.gaps.take()), ..Self::with_seed(self.seed) };
         let old = std::mem::replace(self, new);
         [Arc::new(old.active)].into_iter().chain(old.frozen.map(|(_, table)| table)).collect()
     }
 
-    /// The memory of a pin that is made now.
+    /// Returns the memory that a pin of these memtables would use if it were created now.
     pub(crate) fn footprint(&self) -> Footprint {
         let frozen = self.frozen.as_ref().map(|(_, table)| &**table);
         let order_bytes = self.active.order_bytes() + frozen.map_or(0, Memtable::order_bytes);
@@ -185,7 +190,7 @@ impl Memtables {
         }
     }
 
-    /// Orders the memtables further, until the budget of bytes is used up. Returns whether they are ordered.
+    /// Continues sorting the memtables until `budget` (in bytes) runs out. Returns whether they are fully sorted.
     pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &mut self.frozen_order));
         for (table, order) in frozen.into_iter().chain([(&self.active, &mut self.active_order)]) {
@@ -199,18 +204,18 @@ impl Memtables {
         true
     }
 
-    /// The first live records of a span. The memtables must be [ordered](Self::order).
+    /// Returns the first live records in `span`. The memtables must be [sorted](Self::order).
     pub(crate) fn walk(&self, tree: &Tree<'_>, span: &Span<'_>) -> Result<WalkResult, StoreError> {
         let mut records = Vec::new();
         let (last, cost) = self.visit(tree, span, |record| records.extend(record.into_live()))?;
         Ok(WalkResult { records, last, cost })
     }
 
-    /// Shows `visitor` the records of a [walk](Self::walk), and the tombstones between them. Returns [`WalkResult::last`] and
-    /// [`WalkResult::cost`].
+    /// Calls `visitor` for each record that a [walk](Self::walk) would return, and for the tombstones between them.
+    /// Returns [`WalkResult::last`] and [`WalkResult::cost`].
     ///
-    /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen memtable, which hides them
-    /// here.
+    /// The checkpoint thread may write to the tree concurrently. It only writes keys that are in the frozen memtable,
+    /// which shadows them here.
     pub(crate) fn visit(
         &self,
         tree: &Tree<'_>,
@@ -229,8 +234,8 @@ impl Memtables {
         let mut bytes = 0;
         let mut tombstones = 0;
         loop {
-            // The tree's records are merged with the memtables' keys. If both have a key, the stored record is used up
-            // too, but the newest memtable's record is the one shown.
+            // Merge the tree's records with the memtables' keys. If both have a key, the tree's record is consumed, but
+            // the record from the newest memtable is the one visited.
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let record = match (next, changed.peek()) {
                 (Some((key, value)), newer) if newer != Some(&key[..]) => VisitedRecord::Stored(key, value),
@@ -254,7 +259,7 @@ impl Memtables {
                 None => tombstones += 1,
             }
 
-            // The tree may have further keys behind the last one that was read. Going on with the memtables alone would
+            // The tree may have more keys after the last one that was read. Continuing with only the memtables would
             // skip them.
             let is_at_unread = has_more && stored.peek().is_none();
             let is_last = is_at_unread || span.is_full(live, bytes) || tombstones >= TOMBSTONES_MAX;

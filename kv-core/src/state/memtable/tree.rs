@@ -1,4 +1,4 @@
-//! A replica's view of its tree in the key index, which either waits for the disk or gives up.
+//! A replica's view of its tree in the key index. Lookups either block on the disk or fail with a cache miss.
 
 use std::cell::Cell;
 
@@ -9,7 +9,7 @@ use crate::{
     storage::disk::{Lookup, NotRead, OwnedSpan, Scanned, Span, StateStore, StoreError},
 };
 
-/// A replica's tree in the key index.
+/// A handle for reading one replica's checkpointed records through the key index.
 pub struct Tree<'a> {
     store: &'a dyn StateStore,
     replica: ReplicaId,
@@ -18,24 +18,24 @@ pub struct Tree<'a> {
     miss: Cell<Option<Box<CacheMiss>>>,
 }
 
-/// A lookup that would have waited for the disk.
+/// A key index lookup that was aborted because it would have blocked on the disk.
 pub(crate) struct CacheMiss {
     pub(crate) lookup: Lookup,
-    /// As in [`NotRead::Cold`].
+    /// The size of the record in bytes, as reported by [`NotRead::Cold`].
     pub(crate) record_bytes: usize,
 }
 
 impl<'a> Tree<'a> {
-    /// The tree of a replica. Its lookups wait for the disk.
+    /// Creates a handle to the tree of `replica`, whose lookups block on the disk if necessary.
     pub fn new(store: &'a dyn StateStore, replica: ReplicaId) -> Self {
         Self { store, replica, may_wait: true, is_caching: Cell::new(false), miss: Cell::new(None) }
     }
 
-    /// Runs `read` on the tree of a replica. Unless it `may_wait`, the first miss ends it as an error would. So it must
-    /// change no state.
+    /// Runs `read` against the tree of `replica`. Unless `may_wait` is set, the first cache miss aborts `read` like an
+    /// error, and is returned as the inner `Err`. `read` must therefore not modify any state.
     ///
     /// # Errors
-    /// If the key index fails.
+    /// Fails if the key index fails.
     #[inline]
     pub(crate) fn attempt<T>(
         store: &'a dyn StateStore,
@@ -50,7 +50,7 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Lets the store cache the records that are looked up from now on. For gets of clients.
+    /// Allows the store to cache the records from subsequent lookups on this handle. Used for client gets.
     pub(crate) fn caching(&self) -> &Self {
         self.is_caching.set(true);
         self

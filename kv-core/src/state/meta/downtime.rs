@@ -1,34 +1,37 @@
-//! The last hour of a node: in which minutes it was silent.
+//! Tracks the minutes of the last hour in which a node was unresponsive.
 
 use crate::model::codec::{CodecError, Reader, put_u64};
 
-/// Minutes that count.
+/// Length of a node's downtime history, in minutes.
 const MINUTES: u32 = 60;
 
-/// A bit for each of the last 60 minutes, the last one lowest. It is set if the node was silent.
+/// A bitmap of the last 60 minutes, in which a bit is set if the node was unresponsive in that minute. The lowest bit
+/// is the most recent minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DowntimeHistory(u64);
 
 impl DowntimeHistory {
-    /// One more minute.
+    /// Returns the history advanced by one minute, recording whether the node was unresponsive in that minute.
     #[must_use]
     pub fn with_next_minute(self, is_unresponsive: bool) -> Self {
         Self(((self.0 << 1) | u64::from(is_unresponsive)) & ((1 << MINUTES) - 1))
     }
 
-    /// The number of silent minutes.
+    /// Returns the number of minutes in the last hour in which the node was unresponsive.
     #[must_use]
     pub fn minutes(self) -> u32 {
         self.0.count_ones()
     }
 
-    /// Whether the node has been silent for so many minutes, and still is.
+    /// Returns whether the node was unresponsive for at least `dead_minutes` of the last hour, including the most
+    /// recent minute.
     #[must_use]
     pub fn is_dead(self, dead_minutes: u32) -> bool {
         self.minutes() >= dead_minutes && self.0 & 1 == 1
     }
 
-    /// Whether the node has answered for as long as it was silent.
+    /// Returns whether the node has been continuously responsive for at least as many minutes as it was unresponsive in
+    /// the last hour.
     #[must_use]
     pub fn has_recovered(self) -> bool {
         self.0.trailing_zeros() >= self.minutes()
@@ -65,11 +68,11 @@ mod tests {
         let nine = minutes(DowntimeHistory::default(), 9, true);
         assert!(!nine.is_dead(10));
         assert!(minutes(nine, 1, true).is_dead(10));
-        // A node that comes and goes is found too, but only while it is away.
+        // A flapping node also counts as dead, but only while it is down.
         let flapping = minutes(nine, 40, false);
         assert!(!flapping.is_dead(10));
         assert!(flapping.with_next_minute(true).is_dead(10));
-        // Older silence is forgotten.
+        // Downtime older than an hour is discarded.
         assert_eq!(minutes(nine, 60, false), DowntimeHistory::default());
     }
 

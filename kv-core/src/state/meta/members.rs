@@ -1,6 +1,6 @@
-//! Admits nodes, and changes their standings.
+//! Adds nodes to the cluster, and changes their member states.
 //!
-//! Invariant: the first member of a host is removed last, since its process runs the others.
+//! Invariant: a host's first member is removed last, because its process runs the other members.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ impl ClusterState {
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Result<NodeDescription, NoChangeReason> {
-        // A newcomer that asks again gets the id that it was given before.
+        // A node that retries its join gets the id that it was assigned before.
         if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
             return match self.member_state(known.node) {
                 Standing::Removed => Err(NoChangeReason::WasRemoved(known.node)),
@@ -29,7 +29,7 @@ impl ClusterState {
             };
         }
 
-        // A replacement may take the address of a node that is dead or on its way out.
+        // A replacement may reuse the address of a node that is dead or leaving.
         let is_in_use = |node: &&NodeDescription| {
             let goes = matches!(self.member_state(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
             !goes && node.peer_address == newcomer.peer_address
@@ -49,8 +49,8 @@ impl ClusterState {
         if let Some(host) = newcomer.host {
             self.record_host(self.last_node, host, changes);
 
-            // The host's other members hand replicas to the new one, and may lose all their leaderships that way. So
-            // they are filled again too.
+            // The host's other members hand replicas to the new one, and may lose all their leaderships in the process,
+            // so refill them too.
             self.refill(host, changes);
         }
 
@@ -64,7 +64,7 @@ impl ClusterState {
         })
     }
 
-    /// Has the members of a host divide its replicas and leaderships anew.
+    /// Marks the host's active members as filling, so that its replicas and leaderships are redistributed among them.
     pub(super) fn refill(&mut self, host: NodeId, changes: &mut Changes) {
         for member in self.hosts.members(host) {
             if self.member_state(member) == Standing::Active {
@@ -73,7 +73,7 @@ impl ClusterState {
         }
     }
 
-    /// The standing with which a further member of this host begins.
+    /// Returns the initial member state for a node that joins as an additional member of `host`.
     fn initial_member_state(
         &self,
         host: NodeId,
@@ -89,7 +89,8 @@ impl ClusterState {
         }
     }
 
-    /// Changes the standing of a node. An operator's command for a first member holds for its whole host.
+    /// Changes a node's member state. An operator's command for a host's first member applies to all members of that
+    /// host.
     pub(super) fn set_host_member_states(
         &mut self,
         node: NodeId,
@@ -104,14 +105,14 @@ impl ClusterState {
         let had = self.member_state(node);
         let members = match member_state {
             Standing::Dead | Standing::Removed => vec![node],
-            // One member can't stay on a host that goes, so this takes the host's removal or drain back.
+            // A single member can't stay on a host that is being removed or drained, so cancel that for the whole host.
             _ if cancels_removal_or_drain(self.member_state(host), member_state) => self.hosts.members(host),
             _ => self.hosts.members(node),
         };
 
         for member in members {
             let before = self.member_state(member);
-            // The removal of a single member outlasts a drain of its host.
+            // The removal of an individual member is not overridden by a drain of its host.
             if before == Standing::Leaving && member != node && !host_leaves {
                 continue;
             }
@@ -121,8 +122,8 @@ impl ClusterState {
             }
         }
 
-        // When a single member goes, its siblings divide the load anew. Otherwise one of them could end up with twice
-        // its share.
+        // When a single member leaves, redistribute the load among the host's other members. Otherwise one of them
+        // could end up with twice its share.
         let has = self.member_state(node);
         if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
@@ -145,22 +146,23 @@ impl ClusterState {
             return Err(NoChangeReason::NoNode(node));
         }
 
-        // An operator's command stands above what the cluster has noticed by itself.
+        // An operator's command takes precedence over automatic failure detection.
         if member_state == Standing::Dead && !present.takes_replicas() {
             return Ok(());
         }
-        // The leader that proposed this may not have known of the operator's last command.
+        // The leader that proposed the removal may not have seen the operator's latest command.
         if member_state == Standing::Removed && present != Standing::Leaving {
             return Ok(());
         }
 
         if member_state == Standing::Removed {
-            // A node can't go while a row may name it, nor a first member while others run in its process.
+            // A node can't be removed while any shard may have a replica on it, and a host's first member can't be
+            // removed while other members run in its process.
             if self.rows.values().any(|row| row.involves_node(node)) || self.hosts.members(node).len() > 1 {
                 return Err(NoChangeReason::HoldsReplicas(node));
             }
 
-            // A removed node will never report that it has deleted these replicas, so they leave the list now.
+            // A removed node will never report that it deleted these replicas, so drop them from the list now.
             let gone: Vec<_> =
                 self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
             for replica in gone {
@@ -169,14 +171,14 @@ impl ClusterState {
             }
         }
 
-        // The node has given up some or all of its replicas, so it must be filled again.
+        // The node has lost some or all of its replicas, so it must be refilled.
         let member_state = if member_state == Standing::Active { Standing::Filling } else { member_state };
         self.record_member_state(node, member_state, changes);
         Ok(())
     }
 
     pub(super) fn record_member_state(&mut self, node: NodeId, member_state: Standing, changes: &mut Changes) {
-        // Active is the default, and has no record.
+        // `Active` is the default, and has no record.
         let record = match member_state {
             Standing::Active => {
                 self.member_states.remove(&node);
@@ -202,7 +204,7 @@ impl ClusterState {
     }
 }
 
-/// Whether a change of a node's standing takes a removal or a drain back.
+/// Returns whether changing a node's member state from `before` to `after` cancels its removal or drain.
 fn cancels_removal_or_drain(before: Standing, after: Standing) -> bool {
     use Standing::{Active, Draining, Filling, Leaving};
     matches!((before, after), (Leaving, Draining | Filling | Active) | (Draining, Filling | Active))

@@ -1,14 +1,17 @@
-//! The state of the cluster in the meta shard: standings of nodes, rows of shards, and plans for their replicas.
+//! The cluster state stored in the meta shard: the nodes' member states, the shard map's rows, and the plans for moving
+//! replicas.
 //!
-//! The state has it from [`Level::MEMBERS`] on. Before that all rows are those of the founding.
+//! This state exists from [`Level::MEMBERS`] onwards. Before that, all rows are as they were at bootstrap.
 //!
-//! Invariant: a shard's group decides which replicas it has. A row follows the group ([`ClusterCommand::ReportReplicas`]) and
-//! names the index at which the group has its replicas, so that an earlier report that comes late changes nothing.
+//! Invariant: a shard's Raft group is the authority on which replicas it has. The shard's row follows the group
+//! ([`ClusterCommand::ReportReplicas`]) and records the log index of the reported configuration, so that a delayed
+//! older report has no effect.
 //!
-//! Invariant: ids of nodes and replicas are drawn here, and never twice.
+//! Invariant: node and replica ids are allocated here, and are never reused.
 //!
-//! Invariant: a replica is listed as removed only after its group has removed it. Its node deletes it for no other
-//! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
+//! Invariant: a replica is only listed as removed after its group has removed it, and its node never deletes it for any
+//! other reason. A replica that a plan dropped before it joined the group is also listed, because it may already exist
+//! on its node.
 
 pub mod downtime;
 mod members;
@@ -44,44 +47,45 @@ use crate::{
     },
 };
 
-/// The state of the cluster.
+/// The cluster's membership, shard placement, policy and users, as stored in the meta shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
     rows: BTreeMap<ShardId, ClusterRow>,
-    /// Nodes that are not active.
+    /// The member state of every node that is not `Active`.
     member_states: BTreeMap<NodeId, Standing>,
     hosts: Hosts,
-    /// Replicas that were removed from their groups and may still be on their nodes.
+    /// Replicas that were removed from their Raft groups, but may not have been deleted from their nodes yet.
     removed: BTreeMap<ReplicaId, NodeId>,
-    /// The last hour of nodes that were silent in it.
+    /// The per-minute downtime of each node that was unresponsive at some point in the last hour.
     downtimes: BTreeMap<NodeId, DowntimeHistory>,
-    /// Splits that are under way, by the shard that is split.
+    /// The splits in progress, keyed by the parent shard.
     splits: BTreeMap<ShardId, Split>,
-    /// Shards whose preferred leader an operator has chosen.
+    /// The shards whose preferred leader was chosen by an operator.
     pub(super) chosen_leaders: BTreeSet<ShardId>,
     pub(super) policy: Policy,
     last_node: NodeId,
     last_replica: ReplicaId,
-    /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
+    /// The highest shard id that may have been used without having a row, either before a recovery or by an aborted
+    /// split.
     last_shard: ShardId,
     awaits_acceptance: bool,
     pub(super) user_store: Arc<UserStore>,
 }
 
-/// The row of one shard, with its plan.
+/// One shard's row in the shard map, and the plan for moving its replicas, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterRow {
     row: ShardRow,
-    /// The index at which the group had the replicas of the row.
+    /// The index in the shard's Raft log at which the group had the replicas listed in `row`.
     followed_index: LogIndex,
     plan: Option<Plan>,
 }
 
-/// After a recovery nodes get ids from the next multiple of this on. People type these ids, and a lost node that nobody
-/// knows any more can't take part under an id that is given again.
+/// After a recovery, node ids continue from the next multiple of this value. The jump is small because people type node
+/// ids, and a lost node that the cluster no longer knows can't rejoin under a reused id anyway.
 const RECOVERY_NODE_ID_BUMP: u64 = 1_000;
 
-/// The records that a command has changed; `None` for those that are gone.
+/// The records that a cluster command changed. A value of `None` means that the record was deleted.
 pub(super) type Changes = Vec<(RecordKey, Option<Vec<u8>>)>;
 
 const KIND_COUNTERS: u8 = 1;
@@ -97,7 +101,7 @@ const KIND_POLICY: u8 = 18;
 const KIND_HOST: u8 = 19;
 const KIND_CHOSEN_LEADER: u8 = 20;
 
-/// The key of a record of this state. Those of node descriptions are shorter.
+/// Returns the key of a cluster state record. The keys of node descriptions, which share the key space, are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
     let mut key = RecordKey::new();
     key.extend_from_slice(&[SPACE_NODES, kind]);
@@ -105,24 +109,24 @@ fn key(kind: u8, id: u64) -> RecordKey {
     key
 }
 
-/// Whether a record is the table of users.
+/// Returns whether `record_key` is the key of the record that holds the user table.
 pub(crate) fn is_users_key(record_key: &[u8]) -> bool {
     *record_key == *key(KIND_USERS, 0)
 }
 
-/// Whether a key of [`SPACE_NODES`] is one of a record of this state.
+/// Returns whether a key in [`SPACE_NODES`] belongs to a cluster state record, as opposed to a node description.
 pub(super) fn is_cluster_key(key: &[u8]) -> bool {
     key.len() == 10
 }
 
 impl ClusterState {
-    /// Takes a record from a checkpoint.
+    /// Loads one record from a checkpoint into the cluster state.
     ///
     /// # Errors
-    /// If it does not decode.
+    /// Fails if the record can't be decoded.
     pub(super) fn restore(&mut self, record_key: &[u8], record: Bytes) -> Result<(), CodecError> {
         let mut key = Reader::new(Bytes::copy_from_slice(&record_key[1..]));
-        // Numbers in keys are big-endian, so that records come in their order.
+        // Numbers in keys are big-endian, so that records sort in numeric order.
         let kind = key.u8()?;
         let id = key.u64()?.swap_bytes();
 
@@ -164,7 +168,7 @@ impl ClusterState {
         reader.finish()
     }
 
-    /// The map that follows from this state and from the nodes' descriptions.
+    /// Builds the shard map from the cluster state and the nodes' descriptions.
     pub(super) fn map(&self, level: Level, version: MapVersion, nodes: &BTreeMap<NodeId, NodeDescription>) -> ShardMap {
         let is_member = |node: &&NodeDescription| self.member_state(node.node) != Standing::Removed;
         let plans = self.rows.values().filter_map(|row| Some((row.row.shard, row.plan.clone()?)));
@@ -184,7 +188,7 @@ impl ClusterState {
         }
     }
 
-    /// The last hour of nodes that were silent in it.
+    /// Returns the per-minute downtime of each node that was unresponsive at some point in the last hour.
     pub(super) fn downtimes(&self) -> &BTreeMap<NodeId, DowntimeHistory> {
         &self.downtimes
     }
@@ -193,15 +197,15 @@ impl ClusterState {
         self.member_states.get(&node).copied().unwrap_or_default()
     }
 
-    /// Takes the rows of the founding, when the cluster's level is raised for the first time. Gives the nodes that were
-    /// not described yet.
+    /// Initializes the rows from the bootstrap shard map, when the cluster's feature level is raised for the first
+    /// time. Returns the nodes that don't have a description yet.
     pub(super) fn bootstrap(
         &mut self,
         map: &ShardMap,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Vec<NodeDescription> {
-        // Every raise of the level comes here, but only the first one finds no rows.
+        // This runs for every feature level upgrade, but only the first one finds no rows.
         if !self.rows.is_empty() {
             return Vec::new();
         }
@@ -221,8 +225,8 @@ impl ClusterState {
         map.nodes.iter().filter(is_new).cloned().collect()
     }
 
-    /// Applies a command in a state of this level. `version` is that of the map if the command changes it. A new node
-    /// is described in the outcome's second part.
+    /// Applies a cluster command at feature level `level`. `version` is the version that the shard map will have if the
+    /// command changes it. Returns the outcome and, for a join, the joining node's description.
     pub(super) fn apply(
         &mut self,
         command: &ClusterCommand,
@@ -232,9 +236,10 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> (ClusterOutcome, Option<NodeDescription>) {
         let changed = match command {
-            // The state itself has dealt with it.
+            // The caller has already handled the level change.
             ClusterCommand::RaiseLevel { .. } => Ok(()),
-            // A recovery writes at the level of its own build, so no node can go back.
+            // A recovery writes at its own build's feature level, so no node can be downgraded any more. Release the
+            // upgrade hold.
             ClusterCommand::Recover(_) => self.change_policy(&PolicyChange::HoldLevel(false), changes),
             ClusterCommand::Policy(change) => self.change_policy(change, changes),
 
@@ -253,7 +258,7 @@ impl ClusterState {
             ClusterCommand::UserStore(command) => self.change_users(command, changes),
             ClusterCommand::Accept => {
                 if self.awaits_acceptance {
-                    // The members of a host have so far divided only the shards of the founding.
+                    // So far, a host's members have only divided the shards created at bootstrap among themselves.
                     for host in self.hosts.of_all(self.hosts.0.keys().copied()) {
                         self.refill(host, changes);
                     }
@@ -262,7 +267,8 @@ impl ClusterState {
                 Ok(())
             }
 
-            // These two reports may come late or twice, so each changes only the standing that it is about.
+            // These two reports may be delayed or duplicated, so each only applies in the member state that it refers
+            // to.
             ClusterCommand::MarkAlive { node } => {
                 if self.member_state(*node) == Standing::Dead {
                     self.record_member_state(*node, Standing::Filling, changes);
@@ -299,7 +305,7 @@ impl ClusterState {
             }
             ClusterCommand::ReplicasDeleted { node, replicas } => {
                 for replica in replicas {
-                    // Only the node that had a replica can tell that it is deleted.
+                    // Only the node that hosted a replica can confirm that it was deleted.
                     if self.removed.get(replica) == Some(node) {
                         self.removed.remove(replica);
                         changes.push((key(KIND_REMOVED, replica.0), None));
@@ -319,7 +325,7 @@ impl ClusterState {
             changes.push((key(KIND_AUDIT_EVENT, number), user_store.events.get(&number).map(AuditEvent::encode)));
         }
 
-        // All users are in one record, which is written again only if the command has replaced them.
+        // All users are stored in one record, which is only rewritten if the command changed them.
         if !Arc::ptr_eq(&before, &user_store.users) {
             changes.push((key(KIND_USERS, 0), Some(user_store.users.encode())));
         }
@@ -339,7 +345,8 @@ impl ClusterState {
         changes: &mut Changes,
     ) {
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.member_state(*node) != Standing::Removed;
-        // Nodes that answer again are aged too, until their last silent minute has left the hour.
+        // Also update the nodes that are responding again, until their last unresponsive minute is more than an hour
+        // old.
         let known: BTreeSet<NodeId> =
             self.downtimes.keys().copied().chain(unresponsive.iter().copied().filter(is_member)).collect();
 
@@ -374,13 +381,13 @@ impl ClusterState {
 }
 
 impl ClusterRow {
-    /// All replicas that may exist.
+    /// Returns all of the shard's replicas that may exist, including those that are only in its plan.
     fn possible_replicas(&self) -> BTreeSet<ReplicaPlace> {
         let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.row.replicas.iter().chain(planned).copied().collect()
     }
 
-    /// Whether a replica may be on this node, or is planned there.
+    /// Returns whether the shard may have a replica on `node`, or has one planned there.
     fn involves_node(&self, node: NodeId) -> bool {
         self.possible_replicas().iter().any(|place| place.node == node)
     }

@@ -1,4 +1,4 @@
-//! Plans for the replicas of shards in the state of the cluster, and rows that follow their groups.
+//! Plans for moving shard replicas, and the updates that keep each shard map row in sync with its Raft group.
 
 use std::collections::BTreeMap;
 
@@ -21,12 +21,12 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NoChangeReason> {
         let row = self.rows.get(&shard).ok_or(NoChangeReason::NoShard)?;
-        // Once a split is prepared, a leader may have proposed it. Only before that can a plan end the split.
+        // Once a split is prepared, a leader may already have proposed it. A plan can only abort a split before that.
         if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
             return Err(NoChangeReason::InProgress);
         }
 
-        // The proposer chose the nodes by a row that may have changed since.
+        // The proposer chose the nodes based on a row that may have changed since.
         if row.row.epoch != epoch {
             return Err(NoChangeReason::Outdated);
         }
@@ -38,8 +38,8 @@ impl ClusterState {
             return Err(NoChangeReason::NoNode(*unknown));
         }
 
-        // A node keeps the replica that it has or that is planned for it. New ids are drawn from a copy of the counter,
-        // because a refused plan must change nothing.
+        // A node keeps its existing or already planned replica. Allocate new ids from a copy of the counter, because a
+        // rejected plan must not change anything.
         let known = row.possible_replicas();
         let planned = row.plan.as_ref().map_or(&row.row.replicas, |plan| &plan.replicas);
         let mut last_replica = self.last_replica;
@@ -48,7 +48,7 @@ impl ClusterState {
             let kept = row.row.replicas.iter().chain(planned).find(|place| place.node == *node);
             let place = match kept {
                 Some(place) => *place,
-                // The node's old replica is still being removed, and a node has at most one replica of a shard.
+                // The node's old replica is still being removed, and a node can only have one replica of a shard.
                 None if known.iter().any(|place| place.node == *node) => {
                     return Err(NoChangeReason::RemovalPending(*node));
                 }
@@ -60,7 +60,7 @@ impl ClusterState {
             replicas.push(place);
         }
 
-        // A repeated command changes nothing, so the plan keeps the number that the group may have noted already.
+        // A duplicate command has no effect, so the plan keeps its number, which the group may already have recorded.
         if replicas == *planned {
             return Ok(());
         }
@@ -69,14 +69,15 @@ impl ClusterState {
             "a plan has one replica on each wanted node"
         );
 
-        // The plan lists all other known replicas, since the group may still have them.
+        // The plan also lists all other known replicas, since they may still be in the group.
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
 
-        // Nothing refuses the plan from here on. A planned split would put its child on the old nodes, so it gives way.
+        // The plan can't be rejected after this point. Abort any planned split, which would put its child shard on the
+        // old nodes.
         self.abort_split(shard, changes);
         self.unmark_chosen(shard, changes);
 
-        // A new order of the same replicas needs no change in the group, so the row takes it at once.
+        // Reordering the same replicas needs no Raft configuration change, so update the row immediately.
         let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
         let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
         if is_another_order {
@@ -94,7 +95,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Protects a shard's preferred leader from the planner. A move that is under way will bring another.
+    /// Records that an operator chose the shard's preferred leader, so that the planner doesn't change it. Does nothing
+    /// during a move, which will set a different preferred leader.
     pub(super) fn mark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
         if self.rows.get(&shard).is_some_and(|row| row.plan.is_none()) && self.chosen_leaders.insert(shard) {
             changes.push((key(KIND_CHOSEN_LEADER, shard.0), Some(vec![1])));
@@ -107,15 +109,15 @@ impl ClusterState {
         }
     }
 
-    /// Leaves all preferred leaders to the planner again.
+    /// Clears all operator choices of preferred leaders, and returns control of them to the planner.
     pub(super) fn unmark_all_chosen(&mut self, changes: &mut Changes) {
         for shard in self.chosen_leaders.clone() {
             self.unmark_chosen(shard, changes);
         }
     }
 
-    /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are
-    /// still to go, the planner plans that anew.
+    /// Cancels the plans that would remove a replica from `node`, by replanning each affected shard on its current
+    /// nodes. If other nodes still need to be vacated, the planner creates new plans for that.
     pub(super) fn withdraw_plans(
         &mut self,
         node: NodeId,
@@ -143,25 +145,26 @@ impl ClusterState {
     ) -> Result<(), NoChangeReason> {
         let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
 
-        // Without a plan the row has nothing to follow. A report that comes late must not take the row back.
+        // Without a plan, there is no change for the row to follow. A delayed report must not roll the row back.
         let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
         if index < row.followed_index || voters.is_empty() {
             return Ok(());
         }
 
         let known = row.possible_replicas();
-        // A group has no replicas but those that were planned for it.
+        // A group can only contain replicas that were planned for it.
         if !voters.iter().chain(others).all(|place| known.contains(place)) {
             return Err(NoChangeReason::Outdated);
         }
 
-        // Until the group has noted this plan, its leader may still carry out an earlier one. So any known replica may
-        // still turn up in the group, and none counts as removed.
+        // Until the group has recorded this plan, its leader may still be carrying out an earlier one. Any known
+        // replica may therefore still join the group, and none counts as removed.
         let is_noted = noted == number;
         row.followed_index = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
 
-        // The first replica is the preferred leader, so the order matters: that of the plan, then that of the row.
+        // The order matters, because the first replica is the preferred leader. Use the plan's order, followed by the
+        // row's.
         let mut replicas: Vec<ReplicaPlace> = Vec::with_capacity(voters.len());
         for place in planned.iter().chain(&row.row.replicas).chain(voters) {
             if voters.contains(place) && !replicas.contains(place) {
@@ -169,7 +172,7 @@ impl ClusterState {
             }
         }
 
-        // A replica is removed once neither the group nor the plan has it. Its node then deletes it.
+        // A replica counts as removed once it is in neither the group nor the plan. Its node then deletes it.
         let is_here = |place: &ReplicaPlace| {
             !is_noted || voters.contains(place) || others.contains(place) || planned.contains(place)
         };
@@ -180,7 +183,7 @@ impl ClusterState {
         } else if let Some(plan) = &mut row.plan {
             plan.others = others.iter().filter(|place| !plan.replicas.contains(place)).copied().collect();
 
-            // Voters that the plan does not want stay listed until the group has removed them.
+            // Voters that are not in the plan stay listed until the group has removed them.
             plan.others.extend(voters.iter().filter(|place| !plan.replicas.contains(place)));
             let is_done = plan.others.is_empty() && others.is_empty() && voters.len() == plan.replicas.len();
             if is_done {
@@ -189,7 +192,7 @@ impl ClusterState {
         }
 
         debug_assert!(removed.iter().all(|place| !replicas.contains(place)), "no voter is listed as removed");
-        // A new epoch outdates the commands that were based on the row, so only a real change raises it.
+        // A new epoch invalidates commands that were based on the row, so only raise it for an actual change.
         if replicas != row.row.replicas {
             row.row.replicas = replicas;
             row.row.epoch = row.row.epoch.next();

@@ -1,4 +1,4 @@
-//! The record of the cluster's [`Policy`](crate::model::policy::Policy).
+//! Stores changes to the cluster's [`Policy`](crate::model::policy::Policy).
 
 use super::{Changes, ClusterState, KIND_POLICY, key};
 use crate::model::{cluster_settings::Setting, command::NoChangeReason, policy::PolicyChange};
@@ -11,7 +11,7 @@ impl ClusterState {
             self.policy = next;
         }
 
-        // Also if the value stays: that is how an operator takes single choices back.
+        // Do this even if the value is unchanged, because that is how an operator clears the per-shard choices.
         if matches!(change, PolicyChange::Set(Setting::LeaderZone | Setting::Leaders, _)) {
             self.unmark_all_chosen(changes);
         }

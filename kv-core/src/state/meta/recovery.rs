@@ -1,4 +1,4 @@
-//! The state of the cluster after a recovery from the loss of a majority.
+//! Rebuilds the cluster state after a recovery from quorum loss.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::model::{
 };
 
 impl ClusterState {
-    /// Takes the nodes and replicas that a recovery from the loss of a majority has left. All other nodes are removed.
-    /// Gives the nodes that were not described yet.
+    /// Replaces the cluster's nodes and replicas with those in `map`, which survived a recovery from quorum loss. All
+    /// other nodes are marked as removed. Returns the nodes that don't have a description yet.
     pub(in crate::state) fn recover(
         &mut self,
         map: &ShardMap,
@@ -22,7 +22,7 @@ impl ClusterState {
     ) -> Vec<NodeDescription> {
         let is_left = |node: &NodeId| map.nodes.iter().any(|left| left.node == *node);
 
-        // The recovery's map replaces all rows, which ends their plans too.
+        // The recovery's map replaces all rows, which also cancels their plans.
         for shard in std::mem::take(&mut self.rows).into_keys() {
             changes.push((key(KIND_ROW, shard.0), None));
         }
@@ -33,7 +33,7 @@ impl ClusterState {
         }
         self.unmark_all_chosen(changes);
 
-        // Each node that is left deletes its other replicas by itself.
+        // Each surviving node deletes its other replicas automatically.
         for replica in std::mem::take(&mut self.removed).into_keys() {
             changes.push((key(KIND_REMOVED, replica.0), None));
         }
@@ -48,8 +48,8 @@ impl ClusterState {
             self.record_member_state(*node, Standing::Removed, changes);
         }
 
-        // A surviving node takes replicas again, even if this state had it as dead or removed. A drain or a removal
-        // that is under way goes on.
+        // A surviving node accepts replicas again, even if it was marked as dead or removed. A drain or removal in
+        // progress continues.
         for node in map.nodes.iter().map(|node| node.node) {
             if matches!(self.member_state(node), Standing::Active | Standing::Dead | Standing::Removed) {
                 self.record_member_state(node, Standing::Filling, changes);
@@ -63,14 +63,14 @@ impl ClusterState {
             self.record_host(*member, *host, changes);
         }
 
-        // The lost nodes may have drawn ids that this state has not seen, so the counters leap ahead.
+        // The lost nodes may have allocated ids that this state has not seen, so bump the counters past them.
         let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
         let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
         let last_node = self.last_node.max(last_node.unwrap_or_default());
         self.last_node = NodeId((last_node.0 / RECOVERY_NODE_ID_BUMP + 1) * RECOVERY_NODE_ID_BUMP);
         self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_BUMP);
         let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
-        // Ids of shards begin those of their sessions, so they can't leap as far as other numbers.
+        // A shard's id is the prefix of its session ids, so it can't be bumped as far as the other counters.
         self.last_shard = ShardId(last_shard.0 + map.members.level.shards_max() as u64);
         changes.push(self.counters());
 

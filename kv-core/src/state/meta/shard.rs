@@ -1,4 +1,4 @@
-//! The part of a state that only the meta shard fills: the descriptions of the nodes, and the state of the cluster.
+//! The part of a shard's state that only the meta shard uses: the node descriptions and the cluster state.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// The records of the meta shard, all in memory. It is empty in every other shard.
+/// The meta shard's records, which are all kept in memory. Empty in all other shards.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MetaShard {
     pub(crate) nodes: BTreeMap<NodeId, NodeDescription>,
@@ -28,7 +28,7 @@ pub(crate) struct MetaShard {
 }
 
 impl MetaShard {
-    /// Takes a record from a checkpoint.
+    /// Loads a node description or a cluster state record from a checkpoint.
     pub(crate) fn restore(&mut self, key: &[u8], record: Bytes) -> Result<(), CodecError> {
         if is_cluster_key(key) {
             return self.cluster.restore(key, record);
@@ -43,13 +43,14 @@ impl MetaShard {
         Ok(())
     }
 
-    /// The map of the cluster; `None` in another shard, and at the first level.
+    /// Returns the cluster's shard map, or `None` if this is not the meta shard or the cluster is still at the first
+    /// feature level.
     pub(crate) fn map(&self, header: &StateHeader) -> Option<ShardMap> {
         let has_map = header.arc.is_none() && header.level >= Level::MEMBERS;
         has_map.then(|| self.cluster.map(header.level, MapVersion(header.revision.0), &self.nodes))
     }
 
-    /// Records the addresses, zone and weight of a node.
+    /// Records a node's addresses, zone and weight.
     pub(crate) fn describe_node(
         &mut self,
         header: &mut StateHeader,
@@ -60,7 +61,7 @@ impl MetaShard {
             return CommandOutcome::WrongShardKind;
         }
 
-        // The revision is the map's version, so a description that repeats the known one must not raise it.
+        // The revision is the shard map's version, so an unchanged description must not increment it.
         if self.nodes.get(&node.node) != Some(node) {
             header.next_revision();
             self.record_node(records, node);
@@ -75,7 +76,7 @@ impl MetaShard {
         self.nodes.insert(node.node, node.clone());
     }
 
-    /// Applies a command for the cluster.
+    /// Applies a cluster command, and writes the changed records to the memtable `records`.
     pub(crate) fn change_cluster(
         &mut self,
         header: &mut StateHeader,
@@ -91,7 +92,7 @@ impl MetaShard {
             header.level = header.level.max(map.members.level);
             header.revision = header.revision.max(Revision(map.version.0));
             if header.notes.restore.is_running() {
-                // Shards may have lost entries that its progress counts as written.
+                // Cancel the restore, because shards may have lost entries that its progress counts as written.
                 header.notes.restore.progress = Restore::CANCELLED;
             }
             for node in self.cluster.recover(map, &self.nodes, &mut changes) {
@@ -99,7 +100,7 @@ impl MetaShard {
             }
         }
 
-        // The first raise creates the rows of the cluster. Until then there is nothing that another command could
+        // The first feature level upgrade creates the cluster's rows. Until then, other commands have nothing to
         // change.
         if let ClusterCommand::RaiseLevel { level, map } = command {
             if header.level < *level {
@@ -113,13 +114,13 @@ impl MetaShard {
             return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NoChangeReason::Level));
         }
 
-        // A plan gets the version of the first map that shows it as its number.
+        // A plan's number is the version of the first shard map that includes it.
         let version = MapVersion(header.revision.next().0);
         let (outcome, newcomer) = self.cluster.apply(command, header.level, version, &self.nodes, &mut changes);
-        // A repeated `Join` returns a node that is recorded already, which is no change.
+        // A duplicate `Join` returns a node that is already recorded, which is not a change.
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
 
-        // The revision is the map's version, so only changes that show in the map raise it.
+        // The revision is the shard map's version, so only increment it for changes that affect the map.
         let is_in_map = !matches!(
             command,
             ClusterCommand::RaiseLevel { .. }

@@ -1,13 +1,16 @@
-//! Splits in the state of the cluster.
+//! Tracks shard splits in the cluster state.
 //!
-//! 1. A split is planned: the cut, the epoch and all ids are drawn here, once.
-//! 2. A majority of its nodes has copied what the new shard will hold, so that it can serve soon after the split.
-//! 3. The shard's group has cut its arc. Only now the new shard gets a row.
-//! 4. The new shard goes on by itself, and the split is done.
+//! 1. The split is planned. The split point, the epoch and all ids are chosen here, exactly once.
+//! 2. The split is *prepared*: a majority of its nodes has copied the child shard's data, so that the child can serve
+//!    soon after the split.
+//! 3. The parent shard's Raft group has applied the split to its arc. Only now does the child shard get a row in the
+//!    shard map.
+//! 4. The child shard runs independently, and the split is complete.
 //!
-//! From 2 to 4 no replica of either shard is moved. Before that a plan for the shard's replicas ends the split.
+//! From step 2 to step 4, no replica of either shard is moved. Before step 2, a plan that moves the shard's replicas
+//! aborts the split.
 //!
-//! Invariant: a split ends in this way only while no map has shown it as prepared. So no leader has proposed it.
+//! Invariant: a split is only aborted if no shard map has shown it as prepared, so no leader can have proposed it.
 
 use super::{Changes, ClusterRow, ClusterState, KIND_SPLIT, key};
 use crate::model::{
@@ -18,12 +21,12 @@ use crate::model::{
 };
 
 impl ClusterState {
-    /// Whether a shard is being split, or was just split off.
+    /// Returns whether `shard` is the parent or the child of a split in progress.
     pub(super) fn is_splitting(&self, shard: ShardId) -> bool {
         self.splits.contains_key(&shard) || self.splits.values().any(|split| split.child == shard)
     }
 
-    /// Plans to split a shard in the middle.
+    /// Plans a split of `shard` at the midpoint of its hash range.
     pub(super) fn plan_split(
         &mut self,
         shard: ShardId,
@@ -32,7 +35,7 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NoChangeReason> {
         let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NoChangeReason::NoShard)?;
-        // The child gets its replicas on the nodes of the row, so those must not change meanwhile.
+        // The child's replicas are placed on the parent's nodes, so those must not change during the split.
         if self.is_splitting(shard) || plan.is_some() {
             return Err(NoChangeReason::InProgress);
         }
@@ -40,16 +43,16 @@ impl ClusterState {
             return Err(NoChangeReason::Outdated);
         }
         let arc = row.arc.filter(|arc| arc.first < arc.last).ok_or(NoChangeReason::Indivisible)?;
-        // Splits under way count too, because each of them adds a row.
+        // Splits in progress count too, because each will add a row.
         if self.rows.len() + self.splits.len() > level.shards_max() {
             return Err(NoChangeReason::Indivisible);
         }
 
-        // `last_shard` covers the ids that have no row: those of splits that gave way, and those lost in a recovery.
+        // `last_shard` covers the ids that have no row, which come from aborted splits or were lost in a recovery.
         let known = self.rows.keys().copied().chain(self.splits.values().map(|split| split.child));
         let child = known.max().unwrap_or_default().max(self.last_shard).next();
 
-        // The other half gets another preferred leader, so that both share the load.
+        // Give the child a different preferred leader, to spread the load.
         let mut nodes: Vec<_> = row.replicas.iter().map(|place| place.node).collect();
         nodes.rotate_left(1);
         let replicas = nodes.into_iter().map(|node| {
@@ -68,7 +71,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Ends a split that is not prepared yet. Its nodes delete their copies.
+    /// Aborts the shard's split, which must not be prepared yet. The split's nodes then delete their copies of the
+    /// child's data.
     pub(super) fn abort_split(&mut self, shard: ShardId, changes: &mut Changes) {
         let Some(split) = self.splits.get(&shard).cloned() else { return };
         assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
@@ -76,12 +80,12 @@ impl ClusterState {
         self.record_split(shard, None, changes);
         split.replicas.into_iter().for_each(|place| self.record_removed(place, changes));
 
-        // The child never gets a row, so the counter has to keep its id from being drawn again.
+        // The child never gets a row, so the counter must prevent its id from being reused.
         self.last_shard = self.last_shard.max(split.child);
         changes.push(self.counters());
     }
 
-    /// A node has copied what the new shard will hold.
+    /// Records that `node` has copied the data for the child shard of a split.
     pub(super) fn mark_split_ready(&mut self, shard: ShardId, node: NodeId, changes: &mut Changes) {
         let Some(mut split) = self.splits.get(&shard).cloned() else { return };
         let is_its_own = split.replicas.iter().any(|place| place.node == node);
@@ -93,7 +97,7 @@ impl ClusterState {
         }
     }
 
-    /// The shard's group has cut its arc.
+    /// Divides the parent's row and adds a row for `child`, once the parent's Raft group has applied the split.
     pub(super) fn divide(
         &mut self,
         shard: ShardId,
@@ -102,7 +106,7 @@ impl ClusterState {
     ) -> Result<(), NoChangeReason> {
         let split = self.splits.get(&shard).filter(|split| split.child == child).ok_or(NoChangeReason::NoShard)?;
 
-        // A repeated report finds the child's row, and must not cut the arc again.
+        // If the child's row already exists, this is a duplicate report and must not split the arc again.
         let is_divided = self.rows.contains_key(&child);
         let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
         let Some(arc) = row.row.arc.filter(|_| !is_divided) else { return Ok(()) };
@@ -119,9 +123,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// The new shard goes on by itself.
+    /// Completes a split, once the child shard is running independently.
     pub(super) fn settle(&mut self, shard: ShardId, child: ShardId, changes: &mut Changes) {
-        // The split must stay until `divide` has made the child's row from it.
+        // The split must be kept until `divide` has created the child's row from it.
         let is_known = self.splits.get(&shard).is_some_and(|split| split.child == child);
         if is_known && self.rows.contains_key(&child) {
             self.record_split(shard, None, changes);

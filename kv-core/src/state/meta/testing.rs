@@ -1,4 +1,5 @@
-//! The state of the cluster without the rest of the state, and groups that follow every plan at once.
+//! A test harness that runs the cluster state without the rest of the meta shard, and simulates Raft groups that carry
+//! out every plan instantly.
 
 use super::*;
 
@@ -30,7 +31,8 @@ impl TestCluster {
         outcome
     }
 
-    /// Carries out all plans and splits, and removes the replicas that are gone. Gives the number of new replicas.
+    /// Completes all plans and splits, and deletes the removed replicas. Returns the number of replicas that the plans
+    /// created.
     pub(crate) fn carry_out_plans(&mut self) -> usize {
         let mut new = 0;
         for (shard, plan) in self.map().members.plans {

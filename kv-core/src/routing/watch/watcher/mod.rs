@@ -1,9 +1,11 @@
-//! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
+//! The client side of a watch, which follows a key range across all shards. Decides which replica to query, and what to
+//! report to the caller.
 //!
-//! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
-//! replicas are asked. The history counts as lost when all have said so, or the others have been out of reach for 30
-//! seconds and a round. The caller gets progress meanwhile, or it would take the watch for broken and begin the wait
-//! anew.
+//! Each hash ring arc has at most one request in flight. If a replica reports that it no longer has the history after
+//! the watch's position, the other replicas are tried. The history counts as lost once all of them have reported this,
+//! or once the remaining ones have been unreachable for 30 seconds and at least one round of retries. In the meantime
+//! the caller receives progress notifications, because otherwise it would consider the watch broken and restart it,
+//! which would reset the wait.
 
 use std::collections::BTreeSet;
 
@@ -20,101 +22,111 @@ use crate::model::{
     types::{ClusterId, META_SHARD, NodeId, ShardId, Time},
 };
 
-/// A watch ends with an error when the requests of one arc have failed for so many microseconds.
+/// How long the requests for one hash ring arc may keep failing before the watch fails with an error, in microseconds.
 pub const FAILING_MICROS_MAX: u64 = 10_000_000;
-/// It has also asked all replicas so many times then. Time alone proves nothing: it passes while the reader stalls.
+/// Minimum number of times that a watch must have tried every replica before it fails. Elapsed time is not enough,
+/// because it also passes while the application isn't reading from the watch.
 const FAILING_ROUNDS: u32 = 2;
-/// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
+/// Initial backoff after all replicas of a shard were tried without success, in microseconds. It doubles with each
+/// round, up to eight times this value.
 const BACKOFF_MICROS: u64 = 50_000;
-/// Once a replica lacks the history, the others have so many microseconds to show that they have it.
+/// How long a watch keeps trying the other replicas after one reports that it no longer has the history, in
+/// microseconds.
 const HISTORY_LOST_TIMEOUT_MICROS: u64 = 30_000_000;
-/// Most arcs whose listing has begun and not ended. The others ask nothing until their turn: they have no changes to
-/// miss.
+/// Maximum number of hash ring arcs whose initial listing is in progress at the same time. The other arcs send no
+/// requests until their turn, since they can't miss any changes before they are listed.
 const LISTING_MAX: usize = 4;
-/// Rounds for which a watch waits until the map has a shard. Then it asks the one that the map names.
+/// Number of retry rounds for which a watch waits for an unknown shard to appear in the shard map. After that, it
+/// queries the shard that the map assigns to the arc.
 const UNKNOWN_ROUNDS: u32 = 8;
 
-/// The beginning of a watch.
+/// Where a watch starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// With the next change.
+    /// Start with the next change.
     Now,
-    /// With the entries that exist.
+    /// Start by listing the existing entries, and then deliver changes.
     Initial,
-    /// Behind a place of an earlier watch.
+    /// Resume after the position in a token from an earlier watch.
     After(WatchToken),
 }
 
-/// News for the caller of a watch, in order. Each comes with the token for all up to and including it.
+/// A notification from a watch to its caller. Notifications are ordered, and each comes with a token that covers
+/// everything up to and including it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The first news: every change from now on will come.
+    /// The watch is established, and will deliver every change from now on. This is always the first notification.
     Started,
-    /// Events; none if only the token is newer. [`WatchToken::pass`] gives the tokens between them.
+    /// A batch of events, which is empty if only the token has advanced. Use [`WatchToken::pass`] to derive the token
+    /// after each event.
     Events(Vec<Event>),
-    /// No replica has the changes behind the place. All entries that exist follow.
+    /// No replica still has the changes after the watch's position. A listing of all existing entries follows.
     HistoryLost,
-    /// All entries that exist have come.
+    /// The listing of the existing entries is complete.
     Synced,
 }
 
-/// A request to send. Its result must be given to [`Watcher::handle_response`], also if it could not be sent.
+/// A watch request for the caller to send. Its result must be passed to [`Watcher::handle_response`], even if the
+/// request could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchCall {
-    /// Its number.
+    /// The id to pass back together with the request's result.
     pub id: u64,
-    /// Microseconds to wait before it is sent.
+    /// How long to wait before sending the request, in microseconds.
     pub backoff_micros: u64,
-    /// The node to ask; 0 if the map names none. The request fails then.
+    /// The node to send the request to. If the shard map has none, this is 0 and the request fails.
     pub node: NodeId,
-    /// The shard.
+    /// The shard that the request is addressed to.
     pub shard: ShardId,
-    /// The time that the node gets for its answer, in microseconds.
+    /// The request's timeout, in microseconds.
     pub deadline_micros: u64,
-    /// The request.
+    /// The request for changes to send to the shard.
     pub request: ChangesRequest,
 }
 
-/// One watch. The caller sends all [asks](Self::next_calls) and gives it each [answer](Self::handle_response), again and again. It
-/// asks for more only when its own caller has taken the news.
+/// The client-side state machine of one watch. The caller repeatedly sends all [calls](Self::next_calls) and passes
+/// back each [response](Self::handle_response). For backpressure, it only requests more calls once the application has
+/// consumed the notifications.
 #[derive(Debug)]
 pub struct Watcher {
     range: KeyRange,
     keys_only: bool,
     token: WatchToken,
-    /// The tries of each place of the token, in the same order.
+    /// The retry state for each of the token's per-arc positions, in the same order.
     retries: Vec<RetryState>,
     last_id: u64,
     is_started: bool,
     notified_at: Time,
-    /// Whether the caller should get the token although no key has changed.
+    /// Whether the caller should be sent the current token even though no key has changed.
     is_progress_pending: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 struct RetryState {
-    /// The request under way: its number, and where it went.
+    /// The id, node and shard of the request in flight, if any.
     in_flight: Option<(u64, NodeId, ShardId)>,
-    /// The node that answered last, or that another has named as the leader.
+    /// The node to try first, which is either the last one that responded or the leader named in an error.
     node: Option<NodeId>,
-    /// Nodes that were asked in vain in this round.
+    /// The nodes that were tried without success in the current retry round.
     tried: BTreeSet<NodeId>,
-    /// Nodes that lack the history.
+    /// The nodes that reported that they no longer have the change history for the watch's position.
     missing_history: BTreeSet<NodeId>,
-    /// The time and the round in which the first of them said so.
+    /// The time and retry round of the first report that the change history is missing.
     missing_history_since: Option<(Time, u32)>,
     rounds: u32,
     failing_since: Option<Time>,
     answered_at: Option<Time>,
-    /// Whether the last answer named another shard for the arc. That one exists, even if the map lacks it.
+    /// Whether the last response redirected the arc to another shard. That shard is then known to exist, even if it is
+    /// not in the shard map yet.
     is_referred: bool,
 }
 
 impl Watcher {
-    /// A watch of a range in this cluster.
+    /// Creates a watch on `range` in the given cluster.
     ///
     /// # Errors
-    /// `Invalid` if the range is empty or too long, or the token is that of another watch.
+    /// Returns `Invalid` if the range is empty or its bounds are too long, or if the token in `start` belongs to a
+    /// different watch.
     pub fn new(
         range: KeyRange,
         start: Start,
@@ -149,20 +161,21 @@ impl Watcher {
         })
     }
 
-    /// The requests to send now. Each goes to the replica that answered last. At first it goes to one on the node `near`,
-    /// or else in that node's zone.
+    /// Returns the requests to send now. Each goes to the replica that responded last. Initially, a replica on node
+    /// `near` is preferred, followed by one in that node's zone.
     #[must_use]
     pub fn next_calls(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
         debug_assert_eq!(self.retries.len(), self.token.places.len(), "each place has its tries");
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
         for (place, retries) in self.token.places.iter().zip(&mut self.retries) {
-            // An arc that has its place waits until all have one. The caller must hear `Started` before any event.
+            // An arc that has its starting position waits until all arcs have one, because the caller must receive
+            // `Started` before any event.
             if retries.in_flight.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
             }
 
-            // Each arc that is being listed puts a key into the token, so only a few are listed at a time.
+            // Each arc that is being listed adds a key to the token, so only list a few at a time.
             if place.awaits_listing() {
                 if listing >= LISTING_MAX {
                     continue;
@@ -177,8 +190,8 @@ impl Watcher {
             retries.in_flight = Some((self.last_id, node, shard));
 
             let Place { arc, after, generation, unlisted, .. } = place.clone();
-            // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
-            // finds a replica that works before its time is up.
+            // Only a request that waits for changes needs a long timeout. After a failure, use a short timeout so that
+            // the watch finds a working replica before it has to give up.
             let is_patient = after.is_some()
                 && unlisted.is_none()
                 && retries.failing_since.is_none()
@@ -203,7 +216,8 @@ impl Watcher {
         places.filter(|(place, retries)| !place.awaits_listing() || retries.in_flight.is_some()).count()
     }
 
-    /// The token, if it is news by itself. Call it when all answers that have come are taken, so that they share one.
+    /// Returns a progress notification with the current token, if one is pending. Call this after handling all
+    /// available responses, so that they share a single notification.
     #[must_use]
     pub fn progress(&mut self) -> Vec<(News, WatchToken)> {
         let is_owed = std::mem::take(&mut self.is_progress_pending) && self.is_started;
@@ -214,7 +228,8 @@ impl Watcher {
         now < self.notified_at || now.micros_since(self.notified_at) >= PROGRESS_MICROS / 2
     }
 
-    /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::next_calls`].
+    /// Returns [`News::Started`] once, as soon as every arc has a starting position, and `News::Synced` when a listing
+    /// completes. Must be called before the first [`Self::next_calls`].
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
         let mut news = Vec::new();
@@ -229,10 +244,11 @@ impl Watcher {
         news
     }
 
-    /// Takes the result of a request. `Ok(None)` says that the replica lacks the history.
+    /// Handles the result of a request, and returns the resulting notifications. A result of `Ok(None)` means that the
+    /// replica no longer has the change history.
     ///
     /// # Errors
-    /// If the watch can't go on. Another one may go on after its last token.
+    /// Fails if the watch can't continue. A new watch may be able to resume from the last token.
     pub fn handle_response(
         &mut self,
         id: u64,
@@ -240,7 +256,7 @@ impl Watcher {
         map: &CheckedMap,
         now: Time,
     ) -> Result<Vec<(News, WatchToken)>, Error> {
-        // Requests from before a loss of history are forgotten.
+        // Ignore responses to requests that were sent before the history was lost.
         let mut places = self.retries.iter_mut().enumerate();
         let asked = places.find_map(|(at, retries)| Some((at, retries.in_flight.take_if(|asked| asked.0 == id)?)));
         let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
@@ -250,13 +266,14 @@ impl Watcher {
         match result {
             Ok(Some(changes)) => {
                 let after = self.token.places[at].after;
-                // A replica answers early without changes if its history is about to leave the place behind.
+                // A replica responds early without changes when the watch's position is about to fall out of its
+                // history.
                 let is_early = retries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
                 self.is_progress_pending |= is_early && after.is_some_and(|after| after < changes.revision);
                 let is_referred = changes.shard != shard;
 
-                // Only the leader answers a request without a revision. The watch does not stay with it, since any
-                // replica serves the next ones.
+                // Only the leader can serve a request without a revision. Don't stick with the leader afterwards, since
+                // any replica can serve the later requests.
                 *retries = RetryState {
                     node: after.map(|_| node),
                     answered_at: Some(now),
@@ -274,8 +291,8 @@ impl Watcher {
         }
         retries.tried.insert(node);
 
-        // One replica's word is not enough to give the history up: another may remember more. While the watch waits for
-        // the others, it reports progress so that its caller does not take it for broken.
+        // A report from one replica doesn't mean that the history is lost, because another may have kept more. While
+        // waiting for the others, report progress so that the caller doesn't consider the watch broken.
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| retries.missing_history.contains(&place.node));
         let waiting_since = retries.missing_history_since.filter(|_| !retries.missing_history.is_empty());
         let has_waited = waiting_since.is_some_and(|(since, round)| {
@@ -289,7 +306,8 @@ impl Watcher {
             return Ok(Vec::new());
         }
 
-        // The shard may have forgotten that it gave the arc away. Its present owner may have the place.
+        // The shard may no longer have a record of splitting off the arc. The arc's current owner may still have the
+        // history.
         if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
             self.token.places[at].shard = owner.shard;
             self.retries[at] = RetryState::default();
@@ -308,12 +326,12 @@ impl Watcher {
         let mut news = Vec::new();
         let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
 
-        // `WatchToken::pass` derives each token from the one before, and an event carries only its revision. So a new
-        // arc or generation must reach the caller as news of its own.
+        // `WatchToken::pass` derives each token from the previous one, and an event only carries its revision. A new
+        // arc or generation therefore needs a separate notification.
         if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
-            // The split child counts on from the revision of the split, so the old place holds there too.
+            // The child shard continues from the revision of the split, so the old position is valid there too.
             self.token.places.insert(at + 1, Place { arc: rest, ..place.clone() });
             self.retries.insert(at + 1, RetryState::default());
             debug_assert!(
@@ -327,8 +345,8 @@ impl Watcher {
             tell(Vec::new(), &self.token);
         }
 
-        // The changes go out with the old `unlisted`. A caller that resumes from their token has not seen the listed
-        // entries yet.
+        // Deliver the changes with the old `unlisted`, because a caller that resumes from their token has not seen the
+        // listed entries yet.
         self.token.places[at].shard = shard;
         self.token.places[at].after = Some(revision);
         let has_moved = shard != place.shard;
@@ -344,7 +362,8 @@ impl Watcher {
             tell(listed, &self.token);
         }
 
-        // `Started` must be the first news. Until then the answers only fill in places, and its token has them all.
+        // `Started` must be the first notification. Earlier responses only fill in positions, all of which are in its
+        // token.
         if !self.is_started {
             news.clear();
         }
@@ -354,7 +373,7 @@ impl Watcher {
 
     fn restart_listing(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
         point!(WatchLostHistory);
-        // The caller has missed changes, so it gets all entries anew.
+        // The caller has missed changes, so list all entries again.
         self.token.is_listing = true;
         self.token.places = first_places(&self.range, self.token.is_listing, map);
         self.retries = vec![RetryState::default(); self.token.places.len()];
@@ -363,7 +382,7 @@ impl Watcher {
 }
 
 impl RetryState {
-    /// The node to ask, and the pause before.
+    /// Returns the node to try next, and the backoff in microseconds before sending to it.
     fn next_node(&mut self, row: Option<&ShardRow>, near: NodeId, map: &CheckedMap) -> (NodeId, u64) {
         let nodes = || row.into_iter().flat_map(|row| &row.replicas).map(|place| place.node);
         let untried = |retries: &Self| {
@@ -375,7 +394,7 @@ impl RetryState {
             return (node, 0);
         }
 
-        // All replicas were asked in vain, so a new round begins after a pause.
+        // All replicas were tried without success, so start a new round after a backoff.
         self.tried.clear();
         self.rounds = self.rounds.saturating_add(1);
         (untried(self).unwrap_or_default(), BACKOFF_MICROS << (self.rounds - 1).min(3))
@@ -383,11 +402,13 @@ impl RetryState {
 
     fn failed(&mut self, node: NodeId, error: Error, now: Time) -> Result<(), Error> {
         let since = *self.failing_since.get_or_insert(now);
-        // The requests are valid. A node that says otherwise runs an older build, and another replica may serve.
+        // `Invalid` is not fatal, because the watch's requests are valid. A node that rejects them is running an older
+        // build, and another replica may accept them.
         if error.is_denial() || matches!(error.kind(), ErrorKind::WrongCluster | ErrorKind::Internal) {
             return Err(error);
         }
-        // A replica that says that it lacks the history does serve, and the wait for the others has an end of its own.
+        // Don't fail while any replica reports missing history. That replica is responding, and the wait for the others
+        // has its own timeout.
         self.missing_history.remove(&node);
         if now.micros_since(since) >= FAILING_MICROS_MAX
             && self.rounds >= FAILING_ROUNDS
@@ -413,12 +434,14 @@ fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Pla
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 
-/// The row of the shard to ask. A shard that the map lacks was just split off, or is gone since a recovery.
+/// Returns the shard map row of the shard to query for `place`. A shard that is missing from the map was either just
+/// created by a split or removed by a recovery.
 fn row_of<'a>(place: &Place, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
     }
-    // The parent would only refer the watch again, which would hide that nobody serves it.
+    // After a redirect, the parent shard would only redirect the watch again, which would hide that no shard is serving
+    // it.
     let may_be_gone = retries.rounds >= UNKNOWN_ROUNDS && !retries.is_referred;
     map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| may_be_gone))
 }

@@ -1,9 +1,9 @@
-//! The watcher against answers that are made up.
+//! Tests of the watcher against scripted responses.
 
 use super::*;
 use crate::{membership::bootstrap::tests::record, model::types::Revision};
 
-/// A watch that has started, in a cluster of one shard on three nodes.
+/// Returns a watch that has already started, and the shard map of a cluster with one shard on three nodes.
 fn started() -> (Watcher, CheckedMap) {
     let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
@@ -17,8 +17,8 @@ fn started() -> (Watcher, CheckedMap) {
     (watcher, map)
 }
 
-/// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and
-/// that.
+/// Responds to the watch's requests with `answer`, one minute apart. Returns the number of responses until the watch
+/// produced a notification or an error, together with that result.
 fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
     let (mut watcher, map) = started();
     let said = (1..100).find_map(|count| {
@@ -86,7 +86,7 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
         let asks = watcher.next_calls(&map, NodeId(1));
         assert!(!asks.is_empty());
         for ask in asks {
-            // Each listing has two pages.
+            // Each arc's listing has two pages.
             let unlisted = match (ask.request.after, ask.request.unlisted.clone()) {
                 (None, unlisted) => unlisted,
                 (_, unlisted) => unlisted.filter(Bytes::is_empty).map(|_| vec![7; 4_096].into()),

@@ -1,4 +1,4 @@
-//! The marks on shards whose preferred leader an operator has chosen.
+//! Tests of how the cluster state marks shards whose preferred leader was chosen by an operator.
 
 use super::*;
 use crate::model::cluster_settings::{Setting, zone_hash};
@@ -6,7 +6,7 @@ use crate::model::cluster_settings::{Setting, zone_hash};
 const FIRST: ShardId = ShardId(1);
 const SECOND: ShardId = ShardId(2);
 
-/// The state of four nodes and two shards, with all records that it has written.
+/// A cluster state with four nodes and two shards, together with every record that it has written.
 struct Fixture {
     state: ClusterState,
     nodes: BTreeMap<NodeId, NodeDescription>,
@@ -29,14 +29,14 @@ impl Fixture {
         self.state.rows[&shard].row.clone()
     }
 
-    /// The nodes of a shard, with another preferred leader.
+    /// Returns the shard's nodes, rotated so that it has a different preferred leader.
     fn reordered(&self, shard: ShardId) -> Vec<NodeId> {
         let mut nodes = self.row(shard).nodes();
         nodes.rotate_left(1);
         nodes
     }
 
-    /// The nodes of a shard, with the last replica on the node that has none.
+    /// Returns the shard's nodes, with the last replica moved to the node that has none.
     fn moved(&self, shard: ShardId) -> Vec<NodeId> {
         let mut nodes = self.row(shard).nodes();
         let free = (1..=4).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
@@ -58,7 +58,7 @@ impl Fixture {
         assert_eq!(self.apply(&ClusterCommand::Policy(PolicyChange::Set(setting, value))), ClusterOutcome::Done);
     }
 
-    /// Chooses another preferred leader for both shards.
+    /// Chooses a different preferred leader for both shards, as an operator would.
     fn choose_all(&mut self) {
         for shard in [FIRST, SECOND] {
             let nodes = self.reordered(shard);
@@ -66,7 +66,7 @@ impl Fixture {
         }
     }
 
-    /// The state that a node loads from the records.
+    /// Returns the cluster state that a node would load from the written records.
     fn loaded(&self) -> ClusterState {
         let newest: BTreeMap<_, _> = self.changes.iter().cloned().collect();
         let mut loaded = ClusterState::default();
@@ -78,7 +78,8 @@ impl Fixture {
         loaded
     }
 
-    /// Checks the marks, both in memory and in the records.
+    /// Asserts that exactly `shards` are marked as having an operator-chosen leader, both in memory and in the written
+    /// records.
     #[track_caller]
     fn assert_chosen(&self, shards: &[ShardId]) {
         let expected: BTreeSet<ShardId> = shards.iter().copied().collect();

@@ -1,4 +1,4 @@
-//! The account is read back whole, and nothing that comes late or is wrong spoils it.
+//! Tests that the cluster state round-trips through its records, and that delayed or invalid commands don't corrupt it.
 
 mod chosen;
 
@@ -69,7 +69,8 @@ fn a_late_account_ends_no_later_plan() {
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
     let plan = |nodes: Vec<NodeId>| ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes };
 
-    // The leader tells this at the end of an earlier plan, again and again until it hears that it is known.
+    // The leader sends this report at the end of an earlier plan, and repeats it until it sees that the report was
+    // applied.
     let told = ClusterCommand::ReportReplicas {
         shard: row.shard,
         index: LogIndex(50),
@@ -121,7 +122,7 @@ fn a_node_that_was_kept_is_not_removed() {
         host: None,
     };
     let ClusterOutcome::Joined(node) = user_store.apply(&ClusterCommand::Join(newcomer)) else { panic!() };
-    // The leader has proposed the last one when the person changed his mind.
+    // The leader had already proposed `Removed` when the operator cancelled the removal.
     for member_state in [Standing::Leaving, Standing::Active, Standing::Removed] {
         user_store.apply(&ClusterCommand::SetMemberState { node, member_state });
     }
@@ -153,7 +154,7 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let known: BTreeSet<_> = user_store.map().shards.iter().flat_map(|row| row.replicas.clone()).collect();
     assert!(split.replicas.iter().all(|place| known.iter().all(|other| other.replica != place.replica)));
     assert_eq!(user_store.map().shards.len(), 3, "the new shard has no row until the arc is cut");
-    // Each step may be told twice, and the last one too early.
+    // Each step may be reported twice, and the last one may be reported too early.
     let divide = ClusterCommand::Divide { shard, child: split.child };
     let settle = ClusterCommand::Settle { shard, child: split.child };
     for command in [&settle, &divide, &divide] {
