@@ -265,7 +265,7 @@ fn an_uncertain_write_is_sent_as_sync() {
     let refused = Error::overloaded("later", 1);
     let mut now = Time(1);
     let mut decision = attempt.next(&mut router, LastResult::Refused(&refused), Time(1), 0);
-    // Most operations for an overloaded node are throttled, but not those with the highest random numbers.
+    // An operation for an overloaded node is usually throttled, but not if it gets the highest random number.
     while let Decision::Wait { micros } = decision {
         now = Time(now.0 + micros);
         decision = attempt.next(&mut router, LastResult::Nothing, now, u64::MAX);
