@@ -1,10 +1,11 @@
-//! The node's connections, below the level of any API: how it accepts and opens them, and how it protects itself from clients
-//! that connect, send or hold too much.
+//! The node's networking layer, below any API: how it accepts and opens connections, and how it protects itself from
+//! clients that open too many connections, send too much or hold too much memory.
 //!
-//! * [`port`] names the three ports, [`http2`] has the settings of HTTP/2, and [`tls`] the certificates.
-//! * [`limits`] counts what each connection holds and sends, and closes or slows those that take too much.
-//! * [`replies`] keeps results until their clients read them.
-//! * [`accept`] takes a connection from the listening socket to its gRPC server. [`dial`] opens one to another node.
+//! * [`port`] defines the three ports, [`http2`] the HTTP/2 settings, and [`tls`] the certificates.
+//! * [`limits`] tracks what each connection holds and sends, and closes or throttles those that use too much.
+//! * [`replies`] queues results until their clients read them.
+//! * [`accept`] takes a connection from the listening socket to its gRPC server. [`dial`] opens connections to other
+//!   nodes.
 
 pub(crate) mod accept;
 pub(crate) mod dial;

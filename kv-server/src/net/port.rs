@@ -1,42 +1,45 @@
-//! The node's three ports, and how many connections each accepts.
+//! The node's three ports and their connection limits.
 //!
-//! Invariant: the ports together use fewer files than the process may open. A log that can't open a file would stop the
-//! node.
+//! Invariant: together, the ports use fewer file descriptors than the process's limit, because the node would stop if
+//! the WAL could not open a file.
 
 use std::time::Duration;
 
 use super::limits::eviction::PortLimits;
 
-/// Default limit of client connections. A port also takes at most a fixed share of the files that the process may open:
-/// half of them for clients. A full port closes connections without open calls, or refuses new ones: see `eviction.rs`.
+/// Default limit on client connections, further capped at half of the process's open file limit. A full port evicts
+/// idle connections or rejects new ones. See `eviction.rs`.
 pub(crate) const CONNECTIONS_MAX: usize = 10_000;
-/// The same for peers, of which each needs up to three, with an eighth of the files.
+/// Maximum number of connections to the peer port, further capped at an eighth of the process's open file limit. Each
+/// peer needs up to three.
 const PEER_CONNECTIONS_MAX: usize = 4_096;
-/// The default for an HTTP port that serves no data.
+/// Default connection limit for an HTTP port that does not serve the key-value API.
 const PROBE_CONNECTIONS_MAX: usize = 256;
-/// One that serves data takes a connection for so many bytes of the memory budget, up to [`CONNECTIONS_MAX`].
+/// By default, an HTTP port that serves the key-value API allows one connection per this many bytes of the memory
+/// budget, up to [`CONNECTIONS_MAX`].
 const BUDGET_BYTES_PER_HTTP_CONNECTION: usize = 128 * 1024;
-/// The HTTP port has a sixteenth of the files, or what the other ports leave of three quarters, less these.
+/// File descriptors held in reserve when sizing the HTTP port. That port gets what the other ports leave of three
+/// quarters of the open file limit, minus this reserve, but at least a sixteenth of the limit.
 const SPARE_FILES: usize = 256;
-/// A connection that makes no call for this long after it was opened is closed.
+/// Time within which a new connection must make its first call, or it is closed.
 const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// A connection to the HTTP port is closed after this time without an open call. Only requests for data are calls, so it is
-/// also the time limit of every other request with its response.
+/// Idle timeout for connections to the HTTP port. Only key-value API requests count as activity, so this is also the
+/// time limit for any other request and its response.
 const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A port of the node.
+/// One of a node's three listening ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
-    /// For clients.
+    /// The port for client connections.
     Clients,
-    /// For peers.
+    /// The port for connections from other nodes.
     Peers,
-    /// For health checks, metrics, and data if the node serves it there.
+    /// The HTTP port, for health checks, metrics and, if enabled, the key-value API.
     Http,
 }
 
 impl Port {
-    /// The value of the label `port` in metrics.
+    /// Returns the value of the `port` label in metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Clients => "clients",
@@ -45,7 +48,8 @@ impl Port {
         }
     }
 
-    /// Its limits. They leave files to the log, the checkpoints and the other ports.
+    /// Computes this port's connection limit and timeouts, leaving enough file descriptors for the WAL, the checkpoints
+    /// and the other ports.
     pub(crate) fn limits(self, capacity: Capacity) -> PortLimits {
         let files = capacity.files;
         let clients = capacity.clients.min(files / 2);
@@ -62,7 +66,7 @@ impl Port {
     }
 }
 
-/// The connections that a node is configured to take, and the files that it may open.
+/// A node's configured connection limits and its open file limit.
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     pub(crate) clients: usize,
@@ -70,7 +74,7 @@ pub(crate) struct Capacity {
     pub(crate) files: usize,
 }
 
-/// The default limit of connections to the HTTP port.
+/// Returns the default connection limit for the HTTP port.
 pub(crate) fn http_connections_default(serves_data: bool, budget_bytes: usize) -> usize {
     if serves_data {
         (budget_bytes / BUDGET_BYTES_PER_HTTP_CONNECTION).min(CONNECTIONS_MAX)

@@ -1,7 +1,8 @@
-//! A host: the members of one process, which start and end together.
+//! A host: the cluster members that run in one process, and that start and stop together.
 //!
-//! Invariant: if one member fails, all end. A supervisor restarts only processes, so a member that ended alone would stay
-//! away unnoticed. The exception is a further member that an operator has removed.
+//! Invariant: if one member fails, all of them stop. A supervisor only restarts whole processes, so a member that
+//! stopped alone would stay down unnoticed. The exception is an additional member that an operator removed from the
+//! cluster.
 
 use futures_util::future::join_all;
 use kv_client::text::shown_path;
@@ -13,19 +14,20 @@ use crate::{
     support::stop::{Ending, Failure},
 };
 
-/// One or more nodes in this process, each with its own event loop, log and ports. No shard gets two votes among them.
-/// Dropping it kills them.
+/// A group of one or more nodes (members) running in this process, each with its own event loop, WAL and ports. No
+/// shard gets two voting replicas on the same host. Dropping the host kills its nodes.
 #[derive(Debug)]
 pub struct Host {
     members: Vec<Server>,
 }
 
 impl Host {
-    /// Starts at least so many members. The first is the node of `config`. Member K joins its cluster, listens on the
-    /// ports K - 1 above, and keeps its data in the subdirectory `member-K`. They divide the memory.
+    /// Starts a host with at least `members` members, which share the memory budget. The first member is the node
+    /// described by `config`. Member K joins that node's cluster, listens on ports that are K - 1 higher, and stores
+    /// its data in the subdirectory `member-K`.
     ///
     /// # Errors
-    /// If the configuration, an address or a data directory is refused.
+    /// Fails if the configuration is invalid, an address can't be bound, or a data directory can't be used.
     pub fn start(config: Config, members: u16) -> Result<Self, Failure> {
         let bound = bind_members(config, members)?;
         let places = HostSlot::first_of(bound.len());
@@ -47,26 +49,27 @@ impl Host {
         Ok(Self { members })
     }
 
-    /// The first member, which serves the HTTP port.
+    /// Returns the host's first member, which serves the HTTP port.
     #[must_use]
     pub fn first(&self) -> &Server {
         &self.members[0]
     }
 
-    /// The members, without further ones that were removed.
+    /// Returns the host's members, excluding any additional members that were removed from the cluster.
     pub fn members(&self) -> impl Iterator<Item = &Server> {
         let further = self.members[1..].iter().filter(|member| !member.shared().stop.is_retired());
         std::iter::once(self.first()).chain(further)
     }
 
-    /// Waits until all members have ended, and returns the reason. Once one has, this ends the others.
+    /// Waits until all members have stopped, and returns the reason. As soon as one member stops, the others are shut
+    /// down.
     pub async fn ended(&self) -> Ending {
         let endings = join_all(self.members.iter().enumerate().map(|(index, member)| async move {
             let ending = member.ended().await;
             if index > 0 && member.shared().stop.is_retired() {
                 return Ending::Shutdown;
             }
-            // Any other member takes the whole host down with it, since a supervisor restarts only processes.
+            // Any other member shuts the whole host down, since a supervisor only restarts processes.
             self.members.iter().for_each(Server::shutdown);
             ending
         }));

@@ -1,11 +1,12 @@
-//! Fits a start to the limits of the node's last run.
+//! Adapts a node's startup to the limits of its previous run.
 //!
-//! A start loads all live entries of the log, and the last run's budget has decided how many there are. If they alone
-//! exceed a lowered budget, the start is refused: a container of twice the budget would kill it without a word. Only a
-//! running node can shrink its log, since that takes checkpoints which a majority confirms.
+//! At startup, the node loads all live WAL entries, and how many there are depends on the previous run's memory budget.
+//! If the budget was lowered and those entries alone exceed it, the node refuses to start, because a container sized at
+//! twice the budget would be killed with no explanation. Only a running node can shrink its WAL, since that requires
+//! checkpoints confirmed by a quorum.
 //!
-//! Invariant: only a budget that is known to be lower than the last is refused. An outage can swell the log of any
-//! node, which must still start as it has run.
+//! Invariant: a start is only refused if the budget is known to be lower than the previous one. An outage can inflate
+//! any node's WAL, and that node must still be able to start with unchanged settings.
 
 use kv_core::{io::Input, log::LogSettings};
 
@@ -16,10 +17,11 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// Short entries take up to about so many times more memory than disk space.
+/// Approximate upper bound on the memory used per byte of WAL on disk, which is reached with small entries.
 const MEMORY_PER_LOG_BYTE: u64 = 4;
 
-/// The settings with which the log is opened.
+/// Returns the settings for opening the WAL. If the memory budget was lowered since the last run, they limit the total
+/// size of the loaded entries.
 pub(super) fn log_settings(last: Option<RunLimits>, shared: &Shared) -> LogSettings {
     let budget_bytes = shared.memory.budget_bytes;
     let is_lowered = last.is_some_and(|last| budget_bytes < last.budget_bytes);
@@ -31,14 +33,15 @@ pub(super) fn log_settings(last: Option<RunLimits>, shared: &Shared) -> LogSetti
     }
 }
 
-/// The refusal of a log whose entries take so many bytes. Its figures are for the whole process, as the flag is.
+/// Builds the startup failure for a WAL whose entries need `entry_bytes` of memory, which exceeds the budget. The
+/// figures in the message cover the whole process, as `--memory-bytes` does.
 pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
     let members = shared.host.count();
     let budget_mib = (shared.memory.budget_bytes * members).div_ceil(MIB);
     let needed_mib = (entry_bytes * members).div_ceil(MIB);
 
-    // The margin is for the rest of the node, and for members with longer logs. A node keeps about a seventh of its
-    // budget as log, so a budget that just holds the entries makes it give up most of them.
+    // The margin is for the rest of the node, and for members with larger WALs. A node keeps about a seventh of its
+    // budget as log entries, so a budget that barely fits the entries makes it truncate most of them.
     let step_mib = (needed_mib + needed_mib / 4).next_multiple_of(64);
     let message = format!(
         "the log of the last run needs about {needed_mib} MiB of memory, more than the new budget of {budget_mib} MiB. \
@@ -49,7 +52,8 @@ pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
     Failure::new(Trouble::Configuration, message)
 }
 
-/// The inputs that tell the core which room to keep on the disk. `compaction_bytes` is the size of the largest replica.
+/// Returns the initial inputs that tell the core how much disk headroom to reserve. `compaction_bytes` is the size of
+/// the largest replica.
 pub(super) fn headroom_inputs(last: Option<RunLimits>, config: &Config, compaction_bytes: u64) -> Vec<Input> {
     let wanted = config.reserves_compaction_headroom().then_some(Input::ReserveCompactionHeadroom);
     let resumed = last.map(|last| Input::RestoreHeadroom { saved: last.headroom, compaction_bytes });

@@ -1,7 +1,8 @@
-//! The thread of the event loop.
+//! The event loop thread.
 //!
-//! A [`Node`](kv_core::node::Node) can't move between threads, so this thread opens it. The thread then waits for the rest
-//! of the server, because a node whose data are refused must end before any other thread has written to them.
+//! A [`Node`](kv_core::node::Node) can't be moved between threads, so it is opened on this thread. The thread then
+//! waits for the rest of the server to be set up, because a node whose data is rejected must exit before any other
+//! thread writes to that data.
 
 use std::{
     io,
@@ -16,31 +17,32 @@ use super::{
 };
 use crate::support::stop::{Failure, Trouble};
 
-/// Opens the node of a directory that has begun before. `None` for one that belongs to no cluster yet.
+/// A callback that opens the core's node at startup. It returns `None` if the data directory doesn't belong to a
+/// cluster yet.
 pub(super) type OpenAtStart = Box<dyn FnOnce() -> Result<Option<OpenedNode>, Failure> + Send>;
 
-/// The rest of the server.
+/// Everything that the event loop thread needs to start running, sent once the rest of the server is set up.
 struct LoopStart {
     parts: EventLoopParts,
     environment: LoopEnvironment,
     on_exit: Box<dyn FnOnce() + Send>,
 }
 
-/// A thread that has opened its node, and waits.
+/// A handle to an event loop thread that has opened its node and is waiting to be started.
 pub(super) struct LoopThread {
     start: mpsc::Sender<LoopStart>,
     thread: JoinHandle<()>,
 }
 
 impl LoopThread {
-    /// Starts the thread, and waits until it has called `open`.
+    /// Spawns the event loop thread, and waits until it has run `open`.
     pub(super) fn open(name: String, open: OpenAtStart) -> Result<Self, Failure> {
         let (opened, has_opened) = mpsc::channel();
         let (start, started) = mpsc::channel();
         let span = tracing::Span::current();
         let thread = thread::Builder::new().name(name).spawn(move || {
             let node = span.in_scope(open);
-            // The caller's span must not stay open for the node's life.
+            // Don't keep the caller's span open for the lifetime of the node.
             drop(span);
             let node = match node {
                 Ok(node) => node,
@@ -59,13 +61,13 @@ impl LoopThread {
         }
     }
 
-    /// Ends the thread, and waits until it has closed the node.
+    /// Stops the thread without running the event loop, and waits until it has closed the node.
     pub(super) fn abandon(self) {
         drop(self.start);
         let _ended = self.thread.join();
     }
 
-    /// Runs the event loop. The thread calls `after` when the loop has ended, for whatever reason.
+    /// Starts the event loop on the thread. The thread calls `after` once the loop exits, for any reason.
     pub(super) fn run(
         self,
         parts: EventLoopParts,

@@ -1,38 +1,39 @@
-//! Runs the core's node: the [`event_loop`], the [`log_thread`], the [`checkpoint_thread`], and before these the
+//! Runs the core's node: the [`event_loop`], the [`log_thread`] and the [`checkpoint_thread`], preceded by the node's
 //! [`entry`] into the cluster.
 //!
 //! # Threads
 //!
-//! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. The results of other threads
-//!   arrive as events.
-//! * Up to 64 threads named `reader` start once lookups miss the page cache, and wait for the disk in the loop's place.
-//! * `log-ID` writes and syncs the log.
-//! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees tables whose records are in the
-//!   index, so that no turn has to.
-//! * `log-next` exists while it writes the zeros of the log's next segment.
+//! * `loop-ID` runs the event loop and all connections on a single-threaded runtime. Results from other threads arrive
+//!   as events.
+//! * Up to 64 threads named `reader` are spawned when lookups miss the page cache. They perform blocking disk reads on
+//!   behalf of the event loop.
+//! * `log-ID` writes and syncs the WAL.
+//! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees memtables whose records are in the
+//!   index, so that the event loop doesn't have to.
+//! * `log-next` only exists while it is zero-filling the next WAL segment.
 //!
-//! A node that joins a cluster has no id before that, and its threads are named after node 0.
+//! A node that is joining a cluster has no id yet, so its threads are named after node 0.
 //!
-//! Each member of a [`host`] has all of these. The program has two more for the whole process, which write stdout and stderr.
-//! A third, `free-files`, exists while it frees the blocks of removed files.
+//! Each member of a [`host`] has its own set of these threads. The binary has two more for the whole process, which
+//! write to stdout and stderr. A third, `free-files`, only exists while it is freeing the blocks of deleted files.
 //!
-//! The log has its own thread although waking it costs CPU. When the event loop synced the log itself, a put took about
-//! a third more CPU, and throughput fell by a third: nobody received requests during a sync, so turns and syncs became
-//! smaller. Delaying turns or syncs to collect more requests gained nothing.
+//! The WAL has its own thread even though waking that thread costs CPU. With the event loop syncing the WAL itself, a
+//! put used about a third more CPU and throughput fell by a third: no requests were received during a sync, so turns
+//! and syncs became smaller. Delaying turns or syncs to batch more requests did not help.
 //!
 //! # Copies of a value
 //!
-//! In the memory of the processes, the leader copies the value of a put six times: from the HTTP/2 frame to the
-//! message, to the log entry (`command.rs` of the core), to the block of the log (`log/block.rs`), to one envelope for
-//! each of two followers, and to its record in the table. A follower copies it to the message, the block and the
-//! record, and up to 4 KiB once more, so that a small value does not keep a large buffer in memory (`convert/mod.rs`).
-//! Each replica copies entries of up to 32 KiB to the memory of its log (`log/entry_data.rs`). Raft shares its data and
-//! copies nothing. Together these are 12 to 17 copies for three replicas. The kernel adds eight, for sockets and page
+//! In user space, the leader copies a put's value six times: from the HTTP/2 frame to the message, to the Raft entry
+//! (`command.rs` in the core), to the WAL block (`log/block.rs`), to one envelope for each of two followers, and to its
+//! memtable record. A follower copies the value to the message, the WAL block and the record. Values of up to 4 KiB are
+//! copied once more, so that a small value does not keep a large buffer alive (`convert/mod.rs`). Each replica also
+//! copies entries of up to 32 KiB into its in-memory Raft log (`log/entry_data.rs`). Raft itself shares data and copies
+//! nothing. With three replicas, this adds up to 12 to 17 copies. The kernel adds another eight, for sockets and page
 //! caches.
 //!
-//! A checkpoint copies the value to the block of its file. A get copies it out of the table or the
-//! key index, and again to the message of the response. The first copy is not needed if the value is in the table and
-//! takes more than 4 KiB with its revision.
+//! A checkpoint copies the value into a block of its file. A get copies it out of the memtable or the key index, and
+//! again into the response message. The first copy is avoided if the value is in the memtable and takes more than 4 KiB
+//! together with its revision.
 
 pub(crate) mod entry;
 pub(crate) mod event_loop;

@@ -1,9 +1,10 @@
-//! Remembers when the node's last runs began and how they ended, so that it can report its own restarts.
+//! Records when the node's recent runs started and how they ended, so that the node can report its own restarts.
 //!
-//! The file `runs` is text, with a line for each run: its start in seconds since 1970, a space, and its ending. A run is
-//! recorded as killed until it records something else.
+//! The `runs` file is a text file with one line per run: the start time in seconds since 1970, a space, and how the run
+//! ended. A run is recorded as killed until it records a different ending.
 //!
-//! Only reports depend on the file. So it is not synced, unknown lines are skipped, and no error stops the node.
+//! The file is only used for reporting. It is therefore not synced, unknown lines are skipped, and errors never stop
+//! the node.
 
 use std::{
     fs::{File, Permissions},
@@ -22,7 +23,7 @@ use crate::{
 const KILLED: &str = "killed";
 const STOPPED: &str = "stopped";
 const FAILED: &str = "failed: ";
-/// The message of a failure is cut to this length.
+/// Maximum length of a failure message in the run history, in characters. Longer messages are truncated.
 const MESSAGE_CHARS_MAX: usize = 200;
 
 struct Run {
@@ -36,7 +37,7 @@ impl Run {
         Some(Self { start_seconds: start.parse().ok()?, ending: ending.to_owned() })
     }
 
-    /// The cause of the restart that has followed this run.
+    /// Returns the cause of the restart that followed this run, with a description.
     fn cause(&self) -> (Cause, String) {
         match self.ending.strip_prefix(FAILED) {
             Some(message) => (Cause::Failed, format!("it exited with an error: {message}")),
@@ -46,16 +47,16 @@ impl Run {
     }
 }
 
-/// The last runs on a data directory, with the present one at the end.
+/// The recent runs of a node on its data directory, with the current run last.
 pub(super) struct RunHistory {
     path: DataPath,
-    /// The content of the file, as the node has last read or written it.
+    /// The contents of the `runs` file as the node last read or wrote them.
     stored: Vec<u8>,
     runs: Vec<Run>,
 }
 
 impl RunHistory {
-    /// Records a run that starts at this time, and counts the recent restarts.
+    /// Records the start of a new run at `start_seconds`, and adds the recent restarts to `disruptions`.
     pub(super) fn begin(directory: &DataPath, start_seconds: u64, disruptions: &Disruptions) -> Self {
         let path = directory.join("runs");
         let stored = path.open(OFlags::RDONLY).and_then(|file| content(&file)).unwrap_or_default();
@@ -65,7 +66,7 @@ impl RunHistory {
         runs.push(Run { start_seconds, ending: KILLED.to_owned() });
 
         for (ended, next) in runs.iter().zip(&runs[1..]) {
-            // A start in the future had a wrong clock.
+            // Skip runs that started in the future, since their clock was wrong.
             if let Some(age_seconds) = start_seconds.checked_sub(next.start_seconds) {
                 let (cause, text) = ended.cause();
                 disruptions.record_past(cause, text, age_seconds, clock::now());
@@ -77,7 +78,7 @@ impl RunHistory {
         history
     }
 
-    /// Records how the present run has ended.
+    /// Records how the current run ended.
     pub(super) fn end(mut self, ending: Option<Ending>) {
         let present = self.runs.last_mut().expect("the present run was added at its start");
         present.ending = match ending {
@@ -97,7 +98,7 @@ impl RunHistory {
         }
     }
 
-    /// Overwrites the file in place, which usually works on a full disk too.
+    /// Overwrites the `runs` file in place, which usually works even on a full disk.
     fn write(&mut self) -> io::Result<()> {
         let mut text = Vec::new();
         for run in &self.runs {

@@ -1,4 +1,4 @@
-//! Runs the event loop with the ports and the tasks of a node, and shuts them down in order.
+//! Runs a node's event loop together with its ports and background tasks, and shuts them down gracefully.
 
 use std::{
     io,
@@ -31,24 +31,26 @@ use crate::{
     shared::{Shared, run_limits::RunLimits},
 };
 
-/// How long a shutdown waits for the repair of lost files.
+/// Maximum time that a shutdown waits for lost data files to be restored.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long it waits until the leaderships are transferred.
+/// Maximum time that a shutdown waits for the node's leaderships to be transferred.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it then waits for open calls, including those that it has forwarded. After that they are aborted.
+/// Maximum time that a shutdown waits for in-flight calls, including forwarded ones, after the leadership transfer. Any
+/// remaining calls are aborted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two looks at the streams of other nodes meanwhile.
+/// Polling interval used during shutdown while waiting for other nodes' streams to close or for lost files to be
+/// restored.
 const STREAMS_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long it waits in the end for connections of peers to close.
+/// Maximum time that a shutdown waits, as its last step, for peer connections to close.
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The ports and tasks around the event loop, as the configuration has them.
+/// The configuration and listening sockets from which the event loop's ports and background tasks are started.
 pub(super) struct LoopEnvironment {
     pub(super) config: Config,
     pub(super) listeners: Listeners,
 }
 
-/// Runs the event loop until the node ends.
+/// Runs the event loop, the ports and the background tasks on the current thread until the node stops.
 pub(super) fn run_loop(
     parts: EventLoopParts,
     node: Option<OpenedNode>,
@@ -72,8 +74,7 @@ pub(super) fn run_loop(
         Ok(())
     };
 
-    // The runtime is shut down without waiting, after a panic too. Otherwise a blocking task could delay the node's
-    // end.
+    // Shut the runtime down without waiting, even after a panic. Otherwise a blocking task could delay the node's exit.
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(serves)));
     runtime.shutdown_background();
     ran.unwrap_or_else(|panic| resume_unwind(panic))
@@ -93,7 +94,7 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
     let clients = open(listeners.client, Port::Clients)?;
 
     let closed = ClosedPorts::default();
-    // A port's task drops its guard when it ends, in whatever way. `shut_down` waits for that.
+    // Each port's task drops its guard when it exits for any reason, which is what `shut_down` waits for.
     let [peers_open, clients_open, http_data_open] =
         [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
 
@@ -120,7 +121,8 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
     Ok(closed)
 }
 
-/// Starts the tasks that run as long as the node. `own` is the request with which it would join its cluster.
+/// Spawns the background tasks that run for the lifetime of the node. `own` is the request with which the node would
+/// join its cluster.
 fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     if let Some(tls) = shared.security.tls.clone() {
         shared.spawn("the certificate monitor", |shared| async move { tls.watch_files(&shared.metrics).await });
@@ -149,16 +151,18 @@ fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     });
 }
 
-/// Each is cancelled when its port and all connections of it are closed.
+/// Tokens that are each cancelled once the corresponding port and all its connections have closed.
 #[derive(Default)]
 struct ClosedPorts {
     clients: CancellationToken,
     peers: CancellationToken,
-    /// The HTTP port stays open for health checks. This is cancelled when it has answered its last request for data.
+    /// Cancelled once the HTTP port has finished its last key-value API request. The port itself stays open for health
+    /// checks.
     http_data: CancellationToken,
 }
 
-/// Log rotation truncates files and restarts the service in one go, before any regular check has seen that.
+/// Waits until no data files are missing or truncated. It inspects the WAL segments directly, because log rotation can
+/// truncate files and restart the service in one step, before the periodic check notices.
 async fn until_repaired(guard: &Arc<FileGuard>) {
     loop {
         let guard = Arc::clone(guard);
@@ -169,11 +173,12 @@ async fn until_repaired(guard: &Arc<FileGuard>) {
     }
 }
 
-/// Shuts the node down in order: transfers leaderships, answers accepted requests, closes connections.
+/// Waits for a stop request and then shuts the node down gracefully: transfers its leaderships, finishes accepted
+/// requests, and closes connections.
 async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     shared.stop.requested().await;
     if shared.stop.is_abrupt() {
-        // The event loop ends by itself, without a shutdown.
+        // On an abrupt stop, the event loop exits on its own, without a graceful shutdown.
         return std::future::pending().await;
     }
 
@@ -183,21 +188,23 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         tracing::info!("the node is shutting down; its cluster is not bootstrapped yet, or has not admitted it");
     }
 
-    // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
+    // Repairing a truncated segment requires the node's in-memory state and its peers, and the node could not restart
+    // without the repair.
     let _or_it_fails_below = timeout(REPAIR_TIMEOUT, until_repaired(&shared.guard)).await;
 
-    // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
+    // Keep the ports open during the leadership transfer, which needs the peers. Clients are still served in the
+    // meantime.
     shared.inbox.transfer_leadership();
     if timeout(LEADER_TRANSFER_TIMEOUT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be transferred in time");
     }
 
-    // Tells clients to send further requests to other nodes.
+    // Signal clients to send further requests to other nodes.
     shared.lifecycle.closing.cancel();
     let calls_ended = async {
         closed.clients.cancelled().await;
         closed.http_data.cancelled().await;
-        // With TLS, other nodes pass calls on at the port for peers.
+        // With TLS, other nodes forward calls through the peer port.
         while shared.clients.streams.any_from_node() {
             sleep(STREAMS_POLL_INTERVAL).await;
         }
@@ -206,14 +213,14 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         tracing::warn!("aborting calls that did not finish in time");
     }
 
-    // Answers that are still queued leave before their streams close. The connections of peers go last, since open
-    // calls may need them.
+    // Flush queued responses before closing their streams. Peer connections are closed last, since open calls may need
+    // them.
     shared.clients.streams.for_each(|sink| {
         sink.flush();
         sink.close(None);
     });
     shared.lifecycle.closing_last.cancel();
-    // Clients that are still connected lose their connection when the process ends.
+    // Any clients that are still connected are disconnected when the process exits.
     let _closed = timeout(PEER_CLOSE_TIMEOUT, closed.peers.cancelled()).await;
     #[cfg(feature = "traces")]
     if let Some(traces) = shared.traces.get() {

@@ -1,25 +1,28 @@
-//! Bounds the memory that all connections of a port hold: responses that clients have not read, and requests that are
-//! open or incomplete.
+//! Limits the total memory held by all connections of a port: responses that clients have not read, and requests that
+//! are open or partially received.
 //!
-//! A response counts from when it is queued until its last byte is handed to the socket. That includes bytes that
-//! HTTP/2 holds back because the client grants no window. Above the limit, the connection that holds the most loses:
-//! its fullest stream is closed and its queue freed; if most of the bytes have left our queues, the whole connection is
-//! closed. Its operations end with an unknown outcome, as on any broken stream.
+//! A response counts from when it is queued until its last byte is written to the socket. This includes bytes that
+//! HTTP/2 holds back because the client's flow-control window is exhausted. When the limit is exceeded, the connection
+//! that holds the most memory is penalized. Its fullest stream is closed and that stream's queue is freed or, if most
+//! of its bytes have already left our queues, the whole connection is closed. The affected operations fail with an
+//! unknown outcome, as on any broken stream.
 //!
-//! Invariant: a client that does not read harms only itself. The ports for clients and for HTTP share one limit. The
-//! port for peers has its own, so that no client costs a peer its connection.
+//! Invariant: a client that does not read its responses only harms itself. The client and HTTP ports share one limit.
+//! The peer port has its own, so that no client can cause a peer connection to be closed.
 //!
-//! A caller can't know how long a page or the changes of a shard will be. So from half of the limit on, long ones are
-//! put off before anybody is closed for them: see `response_stream.rs` and `mailbox.rs`.
+//! A client can't know in advance how large a scan page or a shard's changes will be. So once half of the limit is
+//! used, large responses are deferred before any connection is closed because of them. See `response_stream.rs` and
+//! `mailbox.rs`.
 //!
-//! The value of a get can be read again, so it is dropped unless it [finds room](PortMemory::admits_value). A batch stream
-//! then refuses the get, and a single call waits. A scan waits before its first page.
+//! The value of a get can be read again, so it is dropped unless [enough memory is
+//! available](PortMemory::admits_value). A batch stream then rejects the get, whereas a single call waits. A scan waits
+//! before its first page.
 //!
-//! Requests count as well: each open call with its headers, and the received part of each incomplete message. Near the
-//! limit, a connection with several long messages under way has some of them refused.
+//! Requests count too: each open call with its headers, and the received part of each incomplete message. Near the
+//! limit, a connection with several large messages in flight has some of them rejected.
 //!
-//! *Not counted*: responses of the turn that is running, which `Settings::answer_bytes_max` of the core limits, and
-//! those to health checks and scrapes (short texts).
+//! *Not counted*: responses of the current event loop turn, which the core's `Settings::answer_bytes_max` limits, and
+//! the short text responses to health checks and metrics scrapes.
 
 use std::{
     net::SocketAddr,
@@ -38,25 +41,29 @@ use crate::{
     telemetry::metrics::UnreadCounters,
 };
 
-/// Default limit of unread responses and open requests of all clients, in bytes.
+/// Default limit on the memory for unread responses and open requests across all clients, in bytes.
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Lowest limit that can be configured: a message for each of a few clients.
+/// Lowest configurable limit on the memory for unread responses and open requests: enough for one message each for a
+/// few clients.
 pub(crate) const UNREAD_BYTES_MIN: usize = 8 * 1024 * 1024;
-/// A shorter message does not wait for memory, unless its connection has many.
+/// Size from which a response counts as large. A smaller response does not wait for memory unless its connection has
+/// many unsent ones.
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 * 1024;
-/// A shorter value never waits: its call takes as much memory.
+/// Values smaller than this never wait for memory, since the call itself already uses about as much.
 pub(crate) const SMALL_VALUE_BYTES: usize = 4 * 1024;
-/// A full port admits one value in this time. Clients that never read are thus closed, and can't stop all long gets.
+/// A port whose memory is full still admits one value per this interval. This pushes it over its limit, so clients that
+/// never read get disconnected and can't block all large gets.
 const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
-/// Streaming calls of a port beyond the first 256 of their connections. Each has about 10 KiB of buffers that the limit
-/// of bytes does not see. Watches have smaller ones, and don't count.
+/// Maximum number of streaming calls per port beyond the first 256 of each connection. Each call has about 10 KiB of
+/// buffers that the byte limit doesn't account for. Watches have smaller buffers and are exempt.
 const EXTRA_STREAMS_MAX: usize = 2_048;
-/// Maximum number of a port's streaming calls that wait for permits. Further ones are rejected immediately.
+/// Maximum number of streaming calls per port that may wait for permits. Additional calls are rejected immediately.
 const WAITING_STREAMS_MAX: usize = 4_096;
-/// Refused calls of a port whose senders get time to stop. Further ones are reset at once.
+/// Maximum number of rejected calls per port whose request bodies are being drained to give the client time to stop
+/// sending. Additional rejected calls are reset immediately.
 const DISCARDS_MAX: usize = 4_096;
 
-/// The refusal of a get whose value finds no room.
+/// Returns the overload error for a get that is rejected because there is no memory for its value.
 pub(crate) fn no_memory_for_value() -> Error {
     Error::overloaded(
         "too many large values are waiting to be sent; read faster, or ask for fewer at once",
@@ -64,7 +71,7 @@ pub(crate) fn no_memory_for_value() -> Error {
     )
 }
 
-/// The refusal of a request whose message or body finds no room.
+/// Returns the overload error for a request that is rejected because there is no memory for its message or body.
 pub(crate) fn no_memory_for_request() -> Error {
     Error::overloaded(
         "in-flight requests have used up the memory for clients; retry, with fewer at a time",
@@ -72,54 +79,60 @@ pub(crate) fn no_memory_for_request() -> Error {
     )
 }
 
-/// A connection, as the port's limit sees it.
+/// The interface through which a port's memory limit inspects and aborts a connection.
 pub(super) trait MemoryConsumer: Send + Sync {
-    /// The memory that it holds now; `None` once it is aborted, since that memory is free in a moment.
+    /// Returns the memory that the connection currently holds, or `None` if it was aborted, since its memory is about
+    /// to be freed.
     fn usage(&self) -> Option<Usage>;
 
-    /// Aborts it, which frees all that it holds.
+    /// Aborts the connection, which frees all the memory that it holds.
     fn abort(&self);
 }
 
-/// The queue of a batch stream, as the port's limit sees it.
+/// The interface through which a connection and its port's memory limit access a batch stream's response queue.
 pub(crate) trait StreamQueue: Send + Sync {
-    /// Bytes that wait for the connection.
+    /// Returns the number of queued response bytes that the connection has not taken yet.
     fn bytes(&self) -> usize;
 
-    /// Closes the stream because its client does not read. Its queue is dropped, and only the error is sent.
+    /// Closes the stream because its client is not reading. The queued responses are dropped, and only an error is
+    /// sent.
     fn close_unread(&self);
 
-    /// Tells the client that its long message is still arriving, if it has asked for that.
+    /// Notifies the client that its large message is still being received, if the client opted in to progress
+    /// notifications.
     fn report_progress(&self) {}
 }
 
-/// Memory that one connection holds.
+/// The memory currently held by one connection.
 pub(crate) struct Usage {
-    /// The client's address, if known.
+    /// The connection's remote address, if known.
     pub(super) from: Option<SocketAddr>,
-    /// Bytes that only closing the connection frees: unsent responses that left our queues, and requests.
+    /// Bytes that can only be freed by closing the connection: requests, and unsent responses that have already left
+    /// the stream queues.
     pub(crate) held_bytes: usize,
-    /// Bytes in the queues of its batch streams.
+    /// Total bytes in the response queues of the connection's batch streams.
     pub(crate) queued_bytes: usize,
-    /// The batch stream with the most queued bytes.
+    /// The connection's batch stream with the most queued bytes.
     pub(crate) fullest: Option<Arc<dyn StreamQueue>>,
 }
 
-/// Memory that the connections of a port hold.
+/// Tracks and limits the total memory held by the connections of a port.
 pub(crate) struct PortMemory {
     bytes: AtomicUsize,
     request_bytes: AtomicUsize,
-    /// Room that is promised to gets. It holds no memory yet, so nobody is closed for it.
+    /// Bytes reserved for the values of pending gets. This memory is not in use yet, so it never causes a connection to
+    /// be closed.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Permits for [`EXTRA_STREAMS_MAX`], [`WAITING_STREAMS_MAX`] and [`DISCARDS_MAX`].
+    /// Semaphore that enforces [`EXTRA_STREAMS_MAX`]. The next two fields enforce [`WAITING_STREAMS_MAX`] and
+    /// [`DISCARDS_MAX`].
     pub(crate) extra_streams: Arc<Semaphore>,
     pub(crate) waiting_streams: Arc<Semaphore>,
     pub(crate) discards: Arc<Semaphore>,
-    /// Connections whose reading is slowed down at the moment.
+    /// Number of connections whose reads are currently throttled.
     throttled: AtomicUsize,
     connections: Mutex<Vec<Weak<dyn MemoryConsumer>>>,
-    /// Held while a consumer is chosen and closed, so that two threads don't close two where one is enough.
+    /// Held while choosing and closing a consumer, so that two threads don't each close one when one would be enough.
     enforcing: Mutex<()>,
     next_overdraft: Mutex<Instant>,
     closed: UnreadCounters,
@@ -127,7 +140,7 @@ pub(crate) struct PortMemory {
 }
 
 impl PortMemory {
-    /// Nothing is held yet.
+    /// Creates the memory accounting for a port, with a limit of `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize, closed: UnreadCounters) -> Arc<Self> {
         Arc::new(Self {
             bytes: AtomicUsize::new(0),
@@ -146,41 +159,46 @@ impl PortMemory {
         })
     }
 
-    /// Bytes of unread responses.
+    /// Returns the total size of the port's unread responses, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of open calls and incomplete messages.
+    /// Returns the memory used by the port's open calls and partially received messages, in bytes.
     pub(crate) fn request_bytes(&self) -> usize {
         self.request_bytes.load(Ordering::Relaxed)
     }
 
-    /// Limit of the sum of both.
+    /// Returns the limit on the combined memory of unread responses and requests, in bytes.
     pub(crate) fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
-    /// Whether an answer of so many bytes should wait, if it can, because half of the limit would be in use.
+    /// Checks whether a response of `bytes` bytes should be deferred if possible, because it is large and unread
+    /// responses would exceed half of the limit.
     pub(crate) fn is_tight_for(&self, bytes: usize) -> bool {
         bytes >= LARGE_MESSAGE_BYTES && self.bytes() + bytes > self.bytes_max / 2
     }
 
-    /// Whether so many more bytes would fill over three quarters of the limit.
+    /// Checks whether `bytes` additional bytes would bring memory usage above three quarters of the limit.
     pub(crate) fn is_near_limit_with(&self, bytes: usize) -> bool {
         self.bytes() + self.request_bytes() + bytes > self.bytes_max / 4 * 3
     }
 
-    /// Checks whether a request that needs `bytes` more must be rejected. Unsent responses alone don't reject a small
-    /// request, because reads wait for memory, and a burst of them must not get their connection's next calls rejected.
+    /// Checks whether a request that needs `bytes` more memory must be rejected.
+    ///
+    /// Unsent responses alone never cause a small request to be rejected. Reads wait for memory instead, and a burst of
+    /// reads must not cause their connection's next calls to be rejected.
     pub(crate) fn is_full_of_requests_with(&self, bytes: usize) -> bool {
         self.is_near_limit_with(bytes)
             && (bytes >= SMALL_VALUE_BYTES || self.request_bytes() + bytes > self.bytes_max / 4)
     }
 
-    /// Whether a value may be sent to a reader for whom so many bytes wait already.
+    /// Checks whether a value of `bytes` bytes may be sent to a client that already has `unsent_bytes` of unsent
+    /// responses.
     ///
-    /// A reader with a backlog gets as much as it leaves free, so the next reader always finds room too.
+    /// A client with a backlog may only use as much memory as it leaves free, so there is always memory for the next
+    /// client too.
     pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
         if bytes < SMALL_VALUE_BYTES || unsent_bytes + bytes < LARGE_MESSAGE_BYTES {
             return true;
@@ -204,45 +222,47 @@ impl PortMemory {
         is_due
     }
 
-    /// Connections whose reading is slowed down at the moment.
+    /// Returns the number of connections whose reads are currently throttled.
     pub(crate) fn throttled(&self) -> usize {
         self.throttled.load(Ordering::Relaxed)
     }
 
-    /// Counts one more slowed connection until the returned guard is dropped.
+    /// Counts one more connection as throttled until the returned guard is dropped.
     pub(crate) fn throttle(self: &Arc<Self>) -> ThrottleGuard {
         self.throttled.fetch_add(1, Ordering::Relaxed);
         ThrottleGuard { port: Arc::clone(self) }
     }
 
-    /// Registers a new connection.
+    /// Registers a new connection with the port's memory accounting.
     pub(super) fn add(&self, connection: Weak<dyn MemoryConsumer>) {
         let mut connections = lock(&self.connections);
-        // Closed connections are removed only when the list would grow. Otherwise each new connection would search them
-        // all.
+        // Only prune closed connections when the vector would have to grow. Otherwise every new connection would scan
+        // the whole list.
         if connections.len() == connections.capacity() {
             connections.retain(|connection| connection.strong_count() > 0);
         }
         connections.push(connection);
     }
 
-    /// Adds to the bytes of unread responses. The caller may hold the lock of a queue, so that nothing is closed here.
+    /// Adds `bytes` to the total of unread responses. This does not enforce the limit, because the caller may hold a
+    /// queue's lock.
     pub(crate) fn add_responses(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Subtracts from the bytes of unread responses.
+    /// Subtracts `bytes` from the total of unread responses.
     pub(crate) fn remove_responses(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Changes the bytes of requests.
+    /// Adjusts the total memory used by requests, adding `more` and subtracting `less` bytes.
     pub(crate) fn count_requests(&self, more: usize, less: usize) {
         self.request_bytes.fetch_add(more, Ordering::Relaxed);
         self.request_bytes.fetch_sub(less, Ordering::Relaxed);
     }
 
-    /// Closes the largest consumers until the rest is within the limit. The caller must not hold the lock of a queue.
+    /// Closes the streams or connections that use the most memory until the port is within its limit. The caller must
+    /// not hold a queue's lock.
     pub(crate) fn enforce_limit(&self) {
         while self.bytes() + self.request_bytes() > self.bytes_max {
             let _alone = lock(&self.enforcing);
@@ -278,7 +298,7 @@ impl PortMemory {
     }
 }
 
-/// Counts a slowed connection until it is dropped.
+/// Counts a connection as throttled until this guard is dropped.
 pub(crate) struct ThrottleGuard {
     port: Arc<PortMemory>,
 }

@@ -1,10 +1,11 @@
-//! Bounds what connections and users may take from the node.
+//! Limits the resources that connections and users may consume on the node.
 //!
-//! * [`connection_state`] counts the calls and bytes of one connection. [`memory`] adds them up for a port, and closes the
-//!   largest consumer above the limit.
-//! * [`permit_queue`] makes a connection's bursts of streaming calls wait.
+//! * [`connection_state`] tracks the calls and memory of one connection. [`memory`] sums them per port, and closes the
+//!   largest consumer when the limit is exceeded.
+//! * [`permit_queue`] queues a connection's bursts of streaming calls.
 //! * [`eviction`] closes connections when a port is full.
-//! * [`rate_limit`] slows down a connection that sends frames or bytes in vain, and [`user_limits`] a user who exceeds its rates.
+//! * [`rate_limit`] throttles a connection that sends useless frames or bytes, and [`user_limits`] throttles a user who
+//!   exceeds their rate limits.
 
 pub(crate) mod connection_state;
 pub(crate) mod eviction;

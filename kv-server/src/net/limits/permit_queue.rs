@@ -1,8 +1,8 @@
-//! Permits for calls that usually finish soon but may stay open indefinitely, such as scans.
+//! Concurrency limits for calls that usually finish quickly but may stay open indefinitely, such as scans.
 //!
 //! A burst of such calls should wait for permits. But a waiting call occupies an HTTP/2 stream, so calls that queue up
-//! behind paused scans or watches would leave no stream for writes. Calls therefore wait only while the queue makes
-//! progress. A port's limits of connections, streams and waiting calls bound the length of a queue.
+//! behind paused scans or watches would leave no streams for writes. Calls therefore only wait while the queue makes
+//! progress. The length of a queue is bounded by the port's limits on connections, streams and waiting calls.
 
 use std::{
     sync::{
@@ -19,17 +19,18 @@ use tokio::{
 
 use crate::support::locks::lock;
 
-/// Calls stop waiting when their queue has made no progress for this long.
+/// Calls stop waiting for a permit once their queue has made no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A semaphore whose waiters give up when its permits are not being released.
 pub(crate) struct PermitQueue {
     permits: Arc<Semaphore>,
-    /// The last time at which a call got a permit without waiting, or a finite or short-lived call released one.
+    /// When the queue last made progress: a call got a permit without waiting, or a finite or short-lived call released
+    /// one.
     last_progress: Mutex<Instant>,
 }
 
-/// A permit of a [`PermitQueue`], which is released on drop.
+/// A permit acquired from a [`PermitQueue`]. It is released on drop.
 pub(crate) struct QueuePermit {
     queue: Arc<PermitQueue>,
     acquired: Instant,
@@ -77,8 +78,9 @@ impl PermitQueue {
 }
 
 impl QueuePermit {
-    /// Records that the call waits for no event, so its end counts as progress however long it took. The occasional end
-    /// of a watch or a long poll does not count, because it would drain the queue too slowly.
+    /// Marks the permit's call as finite, meaning that it doesn't wait for an external event. Releasing the permit then
+    /// counts as queue progress no matter how long the call took. The occasional completion of a watch or a long poll
+    /// does not count, because it would drain the queue too slowly.
     pub(crate) fn set_finite(&self) {
         self.is_finite.store(true, Ordering::Relaxed);
     }
@@ -99,8 +101,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts 20 calls on 4 permits. Each runs for longer than the stall timeout, and the first four finish one by one.
-    /// Returns the number of calls that got a permit.
+    /// Starts 20 calls on a queue with 4 permits, and returns how many got a permit. The first four finish one at a
+    /// time, and all but the first run for longer than the stall timeout.
     async fn served_calls(are_finite: bool) -> usize {
         let queue = PermitQueue::new(4);
         let call = async |number: u32| {

@@ -1,7 +1,8 @@
-//! The limits of one user at this node. Each rate allows a burst of one second.
+//! Per-user rate and connection limits on this node. Each rate allows a burst of one second's worth.
 //!
-//! The size of an answer is not known when its request is admitted. So the user owes these bytes, and its next operations
-//! wait until they are paid. A request above the bytes of a second waits for a full allowance, and owes the rest.
+//! The size of a response is not known when its request is admitted. Response bytes are therefore charged afterwards,
+//! which can make the user's balance negative, and later operations must wait until it has recovered. A request that is
+//! larger than one second's byte allowance waits for a full bucket, and the remainder becomes debt.
 
 use std::{
     collections::BTreeMap,
@@ -13,17 +14,18 @@ use kv_core::{error::Error, types::Time, users::Limits};
 use super::connection_state::ConnectionState;
 use crate::support::{clock, locks::lock};
 
-/// Allowances count in millionths, so that each microsecond adds a whole number at any rate.
+/// Token balances are stored in millionths of a token, so that each microsecond adds a whole number at any rate.
 const MILLION: i128 = 1_000_000;
-/// Longest wait that is advised at once, in milliseconds. The limit may be lifted meanwhile.
+/// Maximum retry delay suggested to a rate-limited client, in milliseconds. It is capped because the limit may be
+/// lifted in the meantime.
 const WAIT_MILLIS_MAX: i128 = 1_000;
 
-/// The node's clock, which tests replace.
+/// A source of the node's current time, which tests can replace.
 pub(crate) trait Clock {
     fn now(&self) -> Time;
 }
 
-/// The real one.
+/// The `Clock` implementation that reads the node's real clock.
 pub(crate) struct NodeClock;
 
 impl Clock for NodeClock {
@@ -32,10 +34,11 @@ impl Clock for NodeClock {
     }
 }
 
-/// An allowance that fills in a second.
+/// A token bucket that holds `limit` tokens and refills from empty in one second.
 struct TokenBucket {
     limit: i128,
-    /// The allowance that is left, which is negative while the user owes, and the time of that.
+    /// The current balance in millionths of a token, which is negative while the user is in debt, and the time of the
+    /// last refill.
     balance: Mutex<(i128, Time)>,
 }
 
@@ -52,7 +55,8 @@ impl TokenBucket {
         left
     }
 
-    /// Takes so much if that is left, or the allowance is full. Otherwise returns the milliseconds to wait.
+    /// Takes `wanted` tokens if they are available or the bucket is full. Otherwise returns the number of milliseconds
+    /// to wait.
     fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
         let mut left = self.refill(now);
         let wanted = wanted as i128;
@@ -65,13 +69,14 @@ impl TokenBucket {
     }
 }
 
-/// Counts for one user.
+/// Enforces one user's limits on operations per second, bytes per second and connections.
 pub(crate) struct UserRateLimiter<C: Clock = NodeClock> {
     pub(crate) limits: Limits,
     clock: C,
     operations: Option<TokenBucket>,
     bytes: Option<TokenBucket>,
-    /// By their addresses in memory, which the weak pointers keep from being used again.
+    /// The user's open connections, keyed by their memory address. The weak pointers prevent an address from being
+    /// reused.
     connections: Mutex<BTreeMap<usize, Weak<ConnectionState>>>,
 }
 
@@ -82,7 +87,8 @@ impl<C: Clock> UserRateLimiter<C> {
         Self { limits, clock, operations, bytes, connections: Mutex::default() }
     }
 
-    /// Counts an operation with so many bytes.
+    /// Charges one operation with `bytes` request bytes to the user. Fails with an overload error if the user is at a
+    /// rate limit.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
         let now = self.clock.now();
         if let Some(rate) = &self.operations {
@@ -96,26 +102,28 @@ impl<C: Clock> UserRateLimiter<C> {
         Ok(())
     }
 
-    /// Succeeds if the user owes no bytes, or returns the milliseconds to wait.
+    /// Succeeds if the user's byte balance is not negative. Otherwise returns the number of milliseconds to wait.
     pub(crate) fn check_byte_debt(&self) -> Result<(), u64> {
         self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0, self.clock.now()))
     }
 
-    /// Counts the bytes of an answer.
+    /// Charges the size of a response to the user's byte rate, even if the balance becomes negative.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
         if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
             rate.refill(self.clock.now()).0 -= bytes as i128 * MILLION;
         }
     }
 
-    /// Counts the opening of a snapshot as one operation for each of its shards. The first was counted at its admission.
+    /// Charges the opening of a snapshot as one operation per shard. The first operation was already charged when the
+    /// request was admitted.
     pub(crate) fn charge_snapshot_open(&self, shards: usize) {
         if let Some(rate) = &self.operations {
             rate.refill(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;
         }
     }
 
-    /// Counts a connection from its first call on, until it closes.
+    /// Counts a connection towards the user's connection limit, from its first call until it closes. Fails if the user
+    /// is at the limit.
     pub(crate) fn connect(&self, connection: &Arc<ConnectionState>) -> Result<(), Error> {
         let mut open = lock(&self.connections);
         let key = Arc::as_ptr(connection).addr();
@@ -143,7 +151,7 @@ mod tests {
         }
     }
 
-    /// The operations that a caller gets through in 100 seconds, if it waits as it is told.
+    /// Returns the number of operations that a client completes in 100 seconds if it honours every retry delay.
     fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
         let clock = &Cell::new(Time(0));
         let meter = UserRateLimiter::new(limits, clock);

@@ -1,14 +1,15 @@
-//! Keeps the answers of shards until the reader of a watch takes them.
+//! Buffers the shards' responses to a watch until the watch's reader consumes them.
 //!
-//! A watch has one [`Poll`] under way for each shard that it follows. A poll at this node has no task, future or channel
-//! of its own, because a node has hundreds of thousands of them.
+//! A watch has one [`Poll`] in flight for each shard that it follows. A poll on this node has no task, future or
+//! channel of its own, because a node can have hundreds of thousands of them.
 //!
-//! Invariant: the answers that wait for one reader are bounded by [`BACKLOG_BYTES_MAX`], and count as unread responses of
-//! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far. So is a long
-//! answer while the memory of the port is tight, but only [`DEFERRALS_MAX`] times: clients that do not read may be the cause.
+//! Invariant: the responses buffered for one reader are limited to [`BACKLOG_BYTES_MAX`], and count as unread responses
+//! of its connection. Any further response is dropped, and its poll is resent once the reader has caught up to it. A
+//! large response is also dropped and retried while the port is low on memory, but at most [`DEFERRALS_MAX`] times,
+//! because the shortage may be caused by clients that never read.
 //!
-//! Invariant: a watch keeps its [`WatchSlot`] until its last poll has ended. So the limits also bound the polls of watches
-//! that are opened and closed in quick succession.
+//! Invariant: a watch holds its [`WatchSlot`] until its last poll has finished. The watch limits therefore also bound
+//! the polls of watches that are opened and closed in quick succession.
 
 use std::{
     collections::VecDeque,
@@ -42,21 +43,24 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Most watches of a node with a large memory budget. Further ones are refused as overloaded.
+/// Maximum number of watches on a node with a large memory budget. Additional watches are rejected as overloaded.
 const WATCHES_MAX: usize = 20_000;
-/// Most shards that its watches follow, added up over the watches. A watch that needs more is refused as overloaded.
+/// Maximum total number of shards followed by a node's watches, summed over all watches. A watch that would exceed this
+/// is rejected as overloaded.
 const FOLLOWED_MAX: usize = 240_000;
-/// Bytes of waiting answers of one stream above which further ones are dropped, unless they have no events.
+/// Maximum size of the buffered watch responses of one stream, in bytes. Above this, further responses are dropped
+/// unless they contain no events.
 const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// They are also dropped above one part in so many of the port's memory.
+/// A stream's buffered watch responses are also limited to the port's memory limit divided by this number.
 const BACKLOG_DIVISOR: usize = 8;
-/// Most times that the answer to a poll is dropped because memory is tight, and the pause before it is sent again.
+/// Maximum number of times that a poll's response is dropped because memory is low. Each time, the poll is resent after
+/// `DEFERRAL_DELAY`.
 const DEFERRALS_MAX: u8 = 20;
 const DEFERRAL_DELAY: Duration = Duration::from_millis(50);
 
-/// The watches of a node: their limits and their metrics.
+/// The node-wide limits and metrics for watches.
 pub(crate) struct WatchLimits {
-    /// Watches, and the shards that they follow.
+    /// The number of open watches, and the total number of shards that they follow.
     taken: Mutex<(usize, usize)>,
     limits: (usize, usize),
     open: Gauge,
@@ -64,7 +68,7 @@ pub(crate) struct WatchLimits {
 }
 
 impl WatchLimits {
-    /// The limits are so many thousandths of their defaults.
+    /// Creates the watch limits, scaled to `scale_permille` thousandths of their defaults.
     pub(crate) fn new(scale_permille: usize, metrics: &Metrics) -> Arc<Self> {
         let limits = (shrunk_bytes(WATCHES_MAX, scale_permille), shrunk_bytes(FOLLOWED_MAX, scale_permille));
         metrics
@@ -79,7 +83,8 @@ impl WatchLimits {
         })
     }
 
-    /// Makes room for a watch that follows so many shards.
+    /// Reserves capacity for a watch that follows `shards` shards. Fails with an overload error if a limit would be
+    /// exceeded.
     pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<WatchSlot, Error> {
         let mut taken = lock(&self.taken);
         let (watches_max, followed_max) = self.limits;
@@ -101,7 +106,7 @@ impl WatchLimits {
     }
 }
 
-/// The part of the limits that one watch has.
+/// One watch's share of the node's watch limits. Released on drop.
 pub(crate) struct WatchSlot {
     watches: Arc<WatchLimits>,
     shards: usize,
@@ -114,19 +119,20 @@ impl Drop for WatchSlot {
     }
 }
 
-/// The answers that wait for one reader, who may have many watches.
+/// Tracks the total size of the watch responses buffered for one reader, which may have many watches.
 pub(crate) struct Backlog {
     connection: Option<Arc<ConnectionState>>,
     bytes: AtomicUsize,
 }
 
 impl Backlog {
-    /// The backlog of a reader on this connection.
+    /// Creates an empty backlog whose memory is charged to `connection`, if given.
     pub(crate) fn new(connection: Option<&Arc<ConnectionState>>) -> Arc<Self> {
         Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
     }
 
-    /// Counts an answer that was put off so many times, unless it finds no room.
+    /// Charges a response of `bytes` bytes to the backlog. Returns `None` if the backlog is full or the port is low on
+    /// memory. In the latter case, `deferrals` is incremented.
     fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
@@ -146,7 +152,7 @@ impl Backlog {
     }
 }
 
-/// Counts an answer in its backlog until it is dropped.
+/// Counts a buffered watch response towards its reader's backlog until this value is dropped.
 pub(crate) struct BacklogCharge {
     backlog: Arc<Backlog>,
     unread: UnreadCharge,
@@ -158,15 +164,15 @@ impl Drop for BacklogCharge {
     }
 }
 
-/// An entry of a mailbox.
+/// An item queued in a watch's mailbox.
 pub(crate) enum MailboxItem {
-    /// The answer to the ask with this id.
+    /// The response to the poll with the given id, and its charge against the backlog.
     Answer(u64, Result<Option<Box<Changes>>, Error>, BacklogCharge),
-    /// The answer to this poll found no room.
+    /// A poll that must be resent because there was no memory for its response.
     Retry(Box<Poll>),
 }
 
-/// The answers for one watch.
+/// The queue of poll responses for one watch.
 pub(crate) struct Mailbox {
     pub(crate) range: KeyRange,
     keys_only: bool,
@@ -177,24 +183,25 @@ pub(crate) struct Mailbox {
     held_back: Mutex<HeldPolls>,
 }
 
-/// The polls of a watch that this node holds back, and for how long it has held back any.
+/// Tracks how many of a watch's polls this node is currently delaying, and the total time during which it has delayed
+/// any.
 #[derive(Default)]
 struct HeldPolls {
     polls: usize,
-    /// Since when there have been such polls without a break.
+    /// Start of the current uninterrupted period in which at least one poll was delayed.
     since: Time,
     earlier_micros: u64,
 }
 
 impl Mailbox {
-    /// Opens the mailbox of a watch. The watch must [close](Self::close) it.
+    /// Opens the mailbox for a watch. The watch must [close](Self::close) it when it is done.
     pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: WatchSlot) -> Arc<Self> {
         slot.watches.open.inc();
         let (is_closed, waiting, held_back) = Default::default();
         Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
     }
 
-    /// Notes that this node holds a poll back.
+    /// Records that this node starts delaying one of the watch's polls.
     pub(crate) fn hold_back(&self, now: Time) {
         let mut held = lock(&self.held_back);
         if held.polls == 0 {
@@ -203,7 +210,7 @@ impl Mailbox {
         held.polls += 1;
     }
 
-    /// Notes that it sends such a poll.
+    /// Records that a previously delayed poll is being sent.
     pub(crate) fn release_poll(&self, now: Time) {
         let mut held = lock(&self.held_back);
         held.polls -= 1;
@@ -212,27 +219,27 @@ impl Mailbox {
         }
     }
 
-    /// The time on a clock that stands still while any poll is held back.
+    /// Returns the time on a virtual clock that is paused whenever any of the watch's polls is being delayed.
     pub(crate) fn time_excluding_holds(&self, now: Time) -> Time {
         let held = lock(&self.held_back);
         if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
     }
 
-    /// Drops all answers, also those that are still to come.
+    /// Closes the mailbox, discarding all queued responses and any that arrive later.
     pub(crate) fn close(&self) {
         self.slot.watches.open.dec();
         self.is_closed.store(true, Ordering::Relaxed);
         *lock(&self.waiting) = Default::default();
     }
 
-    /// Takes the oldest entry.
+    /// Removes and returns the oldest item in the mailbox.
     pub(crate) fn take(&self) -> Option<MailboxItem> {
         let mut waiting = lock(&self.waiting);
-        // A quiet watch keeps no buffer.
+        // Free the queue's buffer once it is empty, so that an idle watch holds no memory.
         waiting.0.pop_front().or_else(|| std::mem::take(&mut waiting.0).pop_front())
     }
 
-    /// Waits until there is an entry.
+    /// Waits until the mailbox contains at least one item.
     pub(crate) fn until_non_empty(&self) -> impl Future<Output = ()> {
         std::future::poll_fn(|context| {
             let mut waiting = lock(&self.waiting);
@@ -242,7 +249,7 @@ impl Mailbox {
     }
 }
 
-/// A request of a watch for the changes of one shard.
+/// A watch's request for the changes of one shard.
 pub(crate) struct Poll {
     pub(crate) mailbox: Arc<Mailbox>,
     id: u64,
@@ -252,14 +259,15 @@ pub(crate) struct Poll {
     deferrals: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
-    /// The number of the generation, which is smaller than an option.
+    /// The request's generation, stored as a plain number because that is smaller than an `Option`.
     generation: u64,
-    /// Few polls have one, so it has a box of its own.
+    /// The request's `unlisted` key, which is set while the watch lists existing entries. Boxed because few polls have
+    /// one.
     unlisted: Option<Box<Bytes>>,
 }
 
 impl Poll {
-    /// The poll for an ask of the mailbox's watch.
+    /// Creates a poll for a request made by the mailbox's watch.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: WatchCall) -> Box<Self> {
         let WatchCall {
             id,
@@ -285,22 +293,23 @@ impl Poll {
         })
     }
 
-    /// Whether a replica keeps it until there are changes. Otherwise it begins a watch or lists entries.
+    /// Returns whether this is a long poll, which a replica holds until there are changes. Other polls start a watch or
+    /// list existing entries.
     pub(crate) fn waits_for_changes(&self) -> bool {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// The pause before it is sent again, after its answer found no room.
+    /// Returns how long to wait before resending this poll after its response was dropped for lack of memory.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
 
-    /// Whether its watch is still open.
+    /// Returns whether the poll's watch is still open.
     pub(crate) fn is_wanted(&self) -> bool {
         !self.mailbox.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Its question.
+    /// Builds the changes request that this poll represents.
     pub(crate) fn changes(&self) -> ChangesRequest {
         let range = self.mailbox.range.clone();
         let keys_only = self.mailbox.keys_only;
@@ -314,14 +323,15 @@ impl Poll {
         }
     }
 
-    /// Its request for a replica of this node.
+    /// Builds the request for submitting this poll to a replica on this node.
     pub(crate) fn request(&self, now: Time) -> Request {
         let deadline = now.plus_micros(self.deadline_micros.into());
         let operation = Operation::Changes(Box::new(self.changes()));
         Request { id: RequestId(0), shard: self.shard, epoch: None, deadline, operation }
     }
 
-    /// Gives its result to the watch.
+    /// Delivers the poll's result to its watch's mailbox. If there is no memory for the result, queues the poll to be
+    /// resent instead.
     pub(crate) fn answer(mut self: Box<Self>, result: Result<Answer, Error>) {
         if !self.is_wanted() {
             return;
@@ -340,7 +350,8 @@ impl Poll {
         };
 
         let mut waiting = lock(&mailbox.waiting);
-        // Another loop may have closed the watch meanwhile. A queued poll would keep the mailbox alive for ever.
+        // Another event loop may have closed the watch in the meantime. A queued poll would then keep the mailbox alive
+        // forever.
         if mailbox.is_closed.load(Ordering::Relaxed) {
             return;
         }

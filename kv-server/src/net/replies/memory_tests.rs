@@ -1,4 +1,4 @@
-//! The memory limit of a port, with real connections and streams.
+//! Tests of a port's memory limit with real connection state and response streams.
 
 use std::{sync::Arc, task::Context};
 
@@ -51,7 +51,7 @@ fn the_connection_that_holds_the_most_is_aborted() {
     let mut held: Vec<_> = (0..10).map(|_| calls.call(0).hold(Bytes::from(vec![7; MIB]))).collect();
     let context = Context::from_waker(std::task::Waker::noop());
     assert!(calls.poll_aborted(&context).is_pending());
-    // This is twice the limit, and only one connection is the cause.
+    // This brings usage to twice the limit, all caused by one connection.
     held.extend((0..20).map(|_| calls.call(0).hold(Bytes::from(vec![7; MIB]))));
     assert!(calls.poll_aborted(&context).is_ready());
     assert!(streams.poll_aborted(&context).is_pending());

@@ -1,7 +1,7 @@
-//! Results on their way from the event loop to a client. Each kind of caller has a bounded queue.
+//! Queues for results on their way from the event loop to a client. Every kind of caller has a bounded queue.
 //!
-//! A batch stream has a [`response_stream`], and a watch a [`mailbox`].
-//! A [`pending_charge`] bills and audits an operation once its result is known.
+//! A batch stream uses a [`response_stream`], and a watch uses a [`mailbox`]. A [`pending_charge`] charges an operation
+//! to its user's rate limits and audits it once its result is known.
 
 pub(crate) mod mailbox;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The accounts that are left to do when an operation is answered.
+//! The rate limit accounting and audit logging that must be done when an operation completes.
 
 use std::sync::Arc;
 
@@ -10,16 +10,17 @@ use kv_proto::v1::{self, result::Result as Answered, snapshot_result::State, tra
 
 use crate::{convert::read_bytes, net::limits::user_limits::UserRateLimiter, telemetry::audit::PendingLine};
 
-/// Goes with an operation whose user has limits, or that is audited.
+/// The rate limit charges and audit log lines to finalize when an operation completes. Only attached to operations that
+/// are audited or whose user has limits.
 pub(crate) struct PendingCharge {
     meter: Option<Arc<UserRateLimiter>>,
-    /// A transaction has a line for each key.
+    /// The audit log lines that await the operation's outcome. A transaction has one line per key.
     lines: Vec<PendingLine>,
     opens_snapshot: bool,
 }
 
 impl PendingCharge {
-    /// `None` if there is nothing to do.
+    /// Creates a pending charge, or returns `None` if the operation is neither rate-limited nor audited.
     pub(crate) fn new(
         meter: Option<Arc<UserRateLimiter>>,
         lines: Vec<PendingLine>,
@@ -28,7 +29,8 @@ impl PendingCharge {
         (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines, opens_snapshot }))
     }
 
-    /// Counts the bytes that were read and the shards that were pinned, and audits the outcome.
+    /// Charges the user for the bytes read and for the shards pinned by a new snapshot, and writes the operation's
+    /// outcome to the audit log.
     pub(crate) fn settle(self, result: &Result<Answered, Error>) {
         if let Some(meter) = &self.meter {
             meter.charge_bytes(match result {

@@ -1,4 +1,5 @@
-//! Returns results to clients: as one message for each stream and turn, or to a single waiting call.
+//! Delivers results to clients, either batched into one message per stream and event loop turn, or directly to a
+//! waiting single call.
 
 use std::{
     collections::VecDeque,
@@ -30,40 +31,40 @@ use crate::{
     support::locks::lock,
 };
 
-/// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
-/// `memory.rs` bounds all streams of a port together.
+/// Maximum unsent bytes per batch stream. Above this, the client is assumed not to be reading, so the stream is closed
+/// and its queue is dropped. `memory.rs` limits the total across all streams of a port.
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Takes the result of a waiting call.
+/// The channel on which a single call receives its result.
 pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
 
-/// Where the result of a request goes.
+/// The destination for a request's result.
 pub(crate) enum ReplyTo {
-    /// To this operation of a batch stream.
+    /// An operation on a batch stream, with its operation id and any pending charge.
     Stream(Arc<ResponseSender>, u64, Option<Box<PendingCharge>>),
-    /// To a waiting call.
+    /// A single call that is waiting for its result.
     Call(CallSender),
-    /// To a watch of this node.
+    /// A poll made by a watch on this node.
     Watch(Box<mailbox::Poll>),
 }
 
-/// A queued message, with the number of results and the bytes that it counts for.
+/// A queued response message, with the number of results that it contains and the bytes that it is charged for.
 struct Outgoing {
     message: Result<v1::BatchResponseMessage, Status>,
     results: usize,
     bytes: usize,
 }
 
-/// The sending half of a batch stream. The stream ends when its last owner drops it.
+/// The sending half of a batch stream's responses. The stream ends when the last reference is dropped.
 pub(crate) struct ResponseSender {
     queue: Arc<ResponseQueue>,
-    /// Whether another node forwards its clients' operations on this stream.
+    /// Whether the stream was opened by another node to forward its clients' operations.
     is_from_node: AtomicBool,
     takes_map_changes: AtomicBool,
 }
 
 impl ResponseSender {
-    /// Creates both halves of a stream on this connection.
+    /// Creates the sending and receiving halves of a response stream on `connection`.
     pub(crate) fn new(connection: &Arc<ConnectionState>) -> (Arc<Self>, ResponseStream) {
         let queue = Arc::new(ResponseQueue {
             connection: Arc::clone(connection),
@@ -75,40 +76,43 @@ impl ResponseSender {
         (Arc::new(Self { queue: Arc::clone(&queue), is_from_node, takes_map_changes }), ResponseStream { queue })
     }
 
-    /// Notes whether the client takes changes of the map in place of whole maps.
+    /// Records whether the client accepts incremental shard map updates instead of full maps.
     pub(crate) fn set_takes_map_changes(&self, takes: bool) {
         self.takes_map_changes.store(takes, Ordering::Relaxed);
     }
 
-    /// Whether the client takes changes of the map in place of whole maps.
+    /// Returns whether the client accepts incremental shard map updates instead of full maps.
     pub(crate) fn takes_map_changes(&self) -> bool {
         self.takes_map_changes.load(Ordering::Relaxed)
     }
 
-    /// Notes whether the client takes empty batches as signs of progress. Must follow the welcome.
+    /// Records whether the client accepts empty batches as upload progress notifications. Must be called after the
+    /// welcome message is sent.
     pub(crate) fn set_takes_progress(&self, takes: bool) {
         lock(&self.queue.waiting).takes_progress = takes;
     }
 
-    /// Marks the stream as one of another node.
+    /// Marks the stream as opened by another node rather than by a client.
     pub(crate) fn set_from_node(&self) {
         self.is_from_node.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the stream is one of another node and not of a client.
+    /// Returns whether the stream was opened by another node rather than by a client.
     pub(crate) fn is_from_node(&self) -> bool {
         self.is_from_node.load(Ordering::Relaxed)
     }
 
-    /// Counts one more outstanding operation. False if that exceeds the limit; the caller must answer it nevertheless.
+    /// Counts a new outstanding operation on the stream. Returns `false` if this exceeds the limit, in which case the
+    /// caller must still send a result for the operation.
     pub(crate) fn begin_operation(&self) -> bool {
         self.queue.outstanding.fetch_add(1, Ordering::Relaxed) < OUTSTANDING_MAX
     }
 
-    /// Keeps a result until the next [`ResponseSender::flush`]. True if it is the first since the last flush.
+    /// Buffers an operation's result until the next [`ResponseSender::flush`]. Returns `true` if it is the first result
+    /// since the last flush.
     ///
-    /// While memory is tight, a stream gets long pages and changes one at a time. Further ones are refused as overloaded,
-    /// and so is a get whose value finds no room.
+    /// While memory is low, a stream only gets one large scan page or set of changes at a time. Additional ones are
+    /// replaced with an overload error, as is a get for whose value there is no memory.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
         let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
         let value_bytes = match &result {
@@ -121,7 +125,7 @@ impl ResponseSender {
         let mut waiting = lock(&self.queue.waiting);
 
         if value_bytes >= SMALL_VALUE_BYTES {
-            // The port counts results only from their flush on.
+            // The port only accounts for results once they are flushed, so add the unflushed bytes here.
             let memory = self.queue.connection.port_memory();
             let unsent = waiting.read_bytes + waiting.bytes;
             if unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admits_value(waiting.read_bytes + value_bytes, unsent)
@@ -146,7 +150,7 @@ impl ResponseSender {
         waiting.results.len() == 1
     }
 
-    /// Keeps the result that another node has given, until [`Self::flush`].
+    /// Buffers the result of an operation that was forwarded to another node, until the next [`Self::flush`].
     pub(crate) fn push_forwarded(&self, operation: u64, result: Result<v1::result::Result, Error>) {
         match result {
             Ok(result) => lock(&self.queue.waiting).results.push(v1::Result {
@@ -158,14 +162,14 @@ impl ResponseSender {
         }
     }
 
-    /// Sends all kept results, in as few messages as possible.
+    /// Sends all buffered results, in as few messages as possible.
     pub(crate) fn flush(&self) {
         let mut waiting = lock(&self.queue.waiting);
         let mut message = std::mem::take(&mut waiting.results);
         waiting.read_bytes = 0;
-        // It is woken without the lock, which the connection's loop needs at once.
+        // Wake the connection's task only after releasing the lock, which that task needs immediately.
         let waker = waiting.waker.take_if(|_| !message.is_empty());
-        // Almost always all results fit into one message, and nothing is moved.
+        // The results almost always fit into one message, in which case nothing is moved.
         while !message.is_empty() {
             let mut bytes = 0;
             let is_too_much = |result: &v1::Result| {
@@ -184,25 +188,25 @@ impl ResponseSender {
         self.queue.connection.port_memory().enforce_limit();
     }
 
-    /// Sends a changed map.
+    /// Sends a shard map update to the client.
     pub(crate) fn push_map(&self, map: v1::ShardMap) {
         let bytes = map.encoded_len();
         self.queue.send(&mut lock(&self.queue.waiting), Vec::new(), Some(map), bytes);
         self.queue.connection.port_memory().enforce_limit();
     }
 
-    /// Sends the first message.
+    /// Sends the welcome message, which must be the first message on the stream.
     pub(crate) fn welcome(&self, welcome: v1::Welcome) {
         let message = Ok(v1::BatchResponseMessage { message: Some(Message::Welcome(welcome)) });
         lock(&self.queue.waiting).push(Outgoing { message, results: 0, bytes: 0 });
     }
 
-    /// Ends the stream, with an error if there is one. Flushed messages are still sent.
+    /// Closes the stream, with the error `reason` if given. Messages that were already flushed are still sent.
     pub(crate) fn close(&self, reason: Option<Status>) {
         lock(&self.queue.waiting).end(reason);
     }
 
-    /// Whether the stream is closed or its client gone.
+    /// Returns whether the stream was closed or its client disconnected.
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.queue.waiting).has_ended
     }
@@ -214,7 +218,7 @@ impl Drop for ResponseSender {
     }
 }
 
-/// Queue between the sender and the connection.
+/// The queue of response messages between a batch stream's sender and its connection.
 struct ResponseQueue {
     connection: Arc<ConnectionState>,
     outstanding: AtomicUsize,
@@ -223,14 +227,14 @@ struct ResponseQueue {
 
 #[derive(Default)]
 struct QueueState {
-    /// Results that are not flushed yet.
+    /// Results that were buffered but not flushed yet.
     results: Vec<v1::Result>,
-    /// Bytes of the pages, changes and long values among them.
+    /// Total size of the scan pages, changes and large values among the unflushed results.
     read_bytes: usize,
     messages: VecDeque<Outgoing>,
-    /// Bytes of `messages`.
+    /// Total size of the queued `messages`, in bytes.
     bytes: usize,
-    /// Takes no more messages.
+    /// Whether the stream has ended and accepts no more messages.
     has_ended: bool,
     takes_progress: bool,
     waker: Option<Waker>,
@@ -268,7 +272,7 @@ impl StreamQueue for ResponseQueue {
 
     fn report_progress(&self) {
         let mut waiting = lock(&self.waiting);
-        // Signs do not pile up for a client that does not read.
+        // Only send when the queue is empty, so that notifications don't pile up for a client that isn't reading.
         if waiting.takes_progress && waiting.messages.is_empty() {
             self.send(&mut waiting, Vec::new(), None, 0);
         }
@@ -306,7 +310,7 @@ impl ResponseQueue {
     }
 }
 
-/// The receiving half, polled by the connection. Dropping it ends the stream.
+/// The receiving half of a batch stream's responses, which the connection polls. Dropping it closes the stream.
 pub(crate) struct ResponseStream {
     queue: Arc<ResponseQueue>,
 }
@@ -337,21 +341,21 @@ impl Drop for ResponseStream {
     }
 }
 
-/// All open batch streams of a node.
+/// The set of a node's open batch streams.
 #[derive(Default)]
 pub(crate) struct OpenStreams {
     open: Mutex<Vec<Weak<ResponseSender>>>,
 }
 
 impl OpenStreams {
-    /// Adds a stream and removes closed ones.
+    /// Adds a stream to the set, and prunes the streams that were dropped.
     pub(crate) fn add(&self, sender: &Arc<ResponseSender>) {
         let mut open = lock(&self.open);
         open.retain(|sender| sender.strong_count() > 0);
         open.push(Arc::downgrade(sender));
     }
 
-    /// Whether another node has a stream open.
+    /// Returns whether any open stream was opened by another node.
     pub(crate) fn any_from_node(&self) -> bool {
         let mut found = false;
         self.for_each(|sender| found |= sender.is_from_node() && !sender.is_closed());
@@ -378,14 +382,15 @@ pub(crate) mod tests {
         types::{Key, Revision, Value},
     };
 
-    /// A result with a value of this length.
+    /// Returns a successful get result with a value of `bytes` bytes.
     pub(crate) fn get_result(bytes: usize) -> Result<Answer, Error> {
         let value = Value::new(vec![0; bytes]).unwrap();
         let entry = kv_core::types::Entry { revision: Revision(1), value };
         Ok(Answer::Got { entry: Some(entry), revision: Revision(1), age_micros: Some(0) })
     }
 
-    /// Queues so many results of 1 MiB that the stream may not refuse.
+    /// Queues and flushes `mib` results of 1 MiB each. They are queued as forwarded results, which the stream can't
+    /// reject.
     pub(crate) fn fill(sender: &ResponseSender, mib: u64) {
         for operation in 0..mib {
             sender.push_forwarded(operation, get_result(1 << 20).and_then(crate::convert::answer_to_wire));
@@ -394,7 +399,7 @@ pub(crate) mod tests {
     }
 
     impl ResponseStream {
-        /// The next message, if there is one.
+        /// Returns the next queued message without waiting, or `None` if there is none.
         pub(crate) fn try_next(&mut self) -> Option<Result<v1::BatchResponseMessage, Status>> {
             match Pin::new(self).poll_next(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(next) => next,
@@ -464,7 +469,7 @@ pub(crate) mod tests {
         assert!(messages.try_next().is_none());
     }
 
-    /// A page with a value of this length.
+    /// Returns a scan page that contains one value of `bytes` bytes.
     pub(crate) fn page(bytes: usize) -> Result<Answer, Error> {
         let entry = kv_core::types::Entry { revision: Revision(1), value: Value::new(vec![0; bytes]).unwrap() };
         let arc = kv_core::shard_map::Arc::RING;

@@ -1,4 +1,4 @@
-//! A certificate authority in a directory. It signs ECDSA P-256 certificates for nodes and clients.
+//! A certificate authority (CA) stored in a directory. It signs ECDSA P-256 certificates for nodes and clients.
 
 use std::{
     fmt,
@@ -30,10 +30,10 @@ use crate::{
 
 const AUTHORITY_DAYS: u32 = 3_650;
 const CERTIFICATE_DAYS: u32 = 365;
-/// Each node's certificate has these names too, for programs on its own machine.
+/// Names added to every node certificate, so that programs on the node's own machine can connect.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// An authority with its private key.
+/// A certificate authority with its private key, which can issue node and client certificates.
 pub struct Authority {
     directory: PathBuf,
     issuer: Issuer,
@@ -41,15 +41,15 @@ pub struct Authority {
     is_new: bool,
 }
 
-/// The files of a certificate.
+/// The file paths and expiry time of an issued certificate.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Issued {
-    /// The certificate.
+    /// Path of the certificate file.
     pub certificate: PathBuf,
-    /// Its private key, which only the owner may read.
+    /// Path of the private key file, which only its owner may read.
     pub key: PathBuf,
-    /// The end of its validity.
+    /// The time at which the certificate expires.
     pub expires: SystemTime,
 }
 
@@ -60,10 +60,11 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Opens the authority in `ca.pem` and `ca.key` of a directory, or makes one if neither is there.
+    /// Opens the certificate authority stored as `ca.pem` and `ca.key` in `directory`, or creates a new one if neither
+    /// file exists.
     ///
     /// # Errors
-    /// If the files can't be used or written, or the directory is within a node's data.
+    /// Fails if the files are invalid or can't be read or written, or if `directory` is inside a node's data directory.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, Failure> {
         let directory = directory.into();
         let whole = std::path::absolute(&directory).map_err(config_error)?;
@@ -88,7 +89,7 @@ impl Authority {
         let pair = KeyPair::try_from(&key.key().map_err(config_error)?)
             .map_err(|_| config_error(format!("{key:?} can't sign; convert it to PKCS #8 with `openssl pkey`")))?;
 
-        // While an authority is being replaced, the file has several.
+        // During a CA rotation, the file contains several certificates.
         let is_own = |certificate: &CertificateDer<'_>| {
             x509_parser::parse_x509_certificate(certificate)
                 .is_ok_and(|(_, parsed)| parsed.public_key().raw == pair.subject_public_key_info())
@@ -106,22 +107,23 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(&own, pair).map_err(config_error)?, directory, expires, is_new })
     }
 
-    /// Whether [`Authority::open`] has made it.
+    /// Returns whether [`Authority::open`] created this certificate authority rather than loading an existing one.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// The authority's own files. Nodes and clients need its certificate, and never its key.
+    /// Returns the certificate authority's own files. Nodes and clients need its certificate, but never its key.
     #[must_use]
     pub fn files(&self) -> Issued {
         files(&self.directory, "ca", self.expires)
     }
 
-    /// Makes or renews the certificate of a node with these DNS names or IP addresses. The first one names the files.
+    /// Issues or renews a node certificate for the given DNS names or IP addresses. The files are named after the first
+    /// host.
     ///
     /// # Errors
-    /// If one of them is no host, or the files can't be written.
+    /// Fails if `hosts` is empty or contains an invalid host, or if the files can't be written.
     pub fn node(&self, hosts: &[&str]) -> Result<Issued, Failure> {
         let mut names = hosts.iter().map(|host| Self::hosts(host)).collect::<Result<Vec<_>, _>>()?;
         let first =
@@ -134,18 +136,18 @@ impl Authority {
         self.issue(&format!("node-{first}"), params)
     }
 
-    /// Makes or renews the certificate of a client.
+    /// Issues or renews a client certificate for the user `name`.
     ///
     /// # Errors
-    /// If the name is none for a user, or the files can't be written.
+    /// Fails if `name` is not a valid user name, or if the files can't be written.
     pub fn user(&self, name: &str) -> Result<Issued, Failure> {
         self.issue(&format!("user-{}", Self::user_name(name)?), params(name, Vec::new(), CERTIFICATE_DAYS)?)
     }
 
-    /// A DNS name or an IP address in the spelling of certificates.
+    /// Normalizes a DNS name or IP address to the form used in certificates.
     ///
     /// # Errors
-    /// If the text is neither.
+    /// Fails if `text` is neither a DNS name nor an IP address.
     pub fn host(text: &str) -> Result<String, Failure> {
         match ServerName::try_from(text.trim().trim_matches(['[', ']']).trim_end_matches('.')) {
             Ok(name) => Ok(name.to_str().to_ascii_lowercase()),
@@ -158,23 +160,24 @@ impl Authority {
         }
     }
 
-    /// The same, or a wildcard such as `*.kv.example`.
+    /// Normalizes a DNS name, an IP address or a wildcard such as `*.kv.example` to the form used in certificates.
     ///
     /// # Errors
-    /// If the text is none of these.
+    /// Fails if `text` is none of these.
     pub fn hosts(text: &str) -> Result<String, Failure> {
         let Some(domain) = text.trim().strip_prefix("*.") else { return Self::host(text) };
-        // webpki matches a wildcard only before at least two labels.
+        // webpki only matches a wildcard that is followed by at least two labels.
         match Self::host(domain)? {
             domain if domain.contains('.') && domain.parse::<IpAddr>().is_err() => Ok(format!("*.{domain}")),
             _ => Err(config_error("a wildcard needs a domain of at least two labels, as in *.kv.example")),
         }
     }
 
-    /// Checks the name of a user.
+    /// Validates a user name for a client certificate, and returns it unchanged.
     ///
     /// # Errors
-    /// If it is empty, too long, or no part of a file's name.
+    /// Fails if the name is empty, too long or reserved for nodes, or if it contains characters that are not allowed.
+    /// The name becomes part of a file name.
     pub fn user_name(name: &str) -> Result<&str, Failure> {
         if is_name(name) && name != NODE_NAME {
             return Ok(name);
@@ -190,7 +193,7 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-        // OpenSSL's strict checks need it, which Python makes from 3.13 on.
+        // OpenSSL's strict verification requires this extension, and Python enables strict verification from 3.13 on.
         params.use_authority_key_identifier_extension = true;
         let key = new_key().map_err(config_error)?;
         let certificate = self.issuer.sign(&params, &key).map_err(config_error)?;
@@ -199,7 +202,7 @@ impl Authority {
 }
 
 fn create(directory: &Path) -> Result<Issued, Failure> {
-    // Clients tell authorities apart by their names.
+    // Use a unique name, because clients distinguish certificate authorities by name.
     let mut params = params(&format!("kv authority {:016x}", fastrand::u64(..)), Vec::new(), AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -207,7 +210,7 @@ fn create(directory: &Path) -> Result<Issued, Failure> {
     store(directory, "ca", &params, &params.self_signed(&key).map_err(config_error)?.pem(), &key)
 }
 
-/// A key on P-256. With P-384, a handshake takes ring several times as long.
+/// Generates a P-256 key pair. With P-384, a handshake takes several times longer in ring.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
@@ -216,7 +219,7 @@ fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<Certificat
     let mut params = CertificateParams::new(hosts).map_err(config_error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    // It begins a day early, for clocks that are behind.
+    // Backdate the certificate by a day, to tolerate clocks that are behind.
     let now = SystemTime::now();
     (params.not_before, params.not_after) = ((now - DAY).into(), (now + days * DAY).into());
     Ok(params)
@@ -226,7 +229,8 @@ fn files(directory: &Path, stem: &str, expires: SystemTime) -> Issued {
     Issued { certificate: directory.join(format!("{stem}.pem")), key: directory.join(format!("{stem}.key")), expires }
 }
 
-/// Writes both files before it replaces either, so that a full disk leaves the old pair.
+/// Stores a certificate and its key. Both files are written before either is replaced, so a full disk leaves the old
+/// pair intact.
 fn store(
     directory: &Path,
     stem: &str,
@@ -238,7 +242,7 @@ fn store(
     let written = |text: &str, mode: u32, path: &Path| -> io::Result<NamedTempFile> {
         let mut file = NamedTempFile::new_in(directory)?;
         file.write_all(text.as_bytes())?;
-        // A node must still be able to read a key that root has renewed.
+        // Keep the old owner, so that the node can still read a key that root renewed.
         if let Ok(old) = path.metadata()
             && rustix::process::geteuid().is_root()
         {

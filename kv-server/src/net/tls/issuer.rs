@@ -1,8 +1,9 @@
-//! Signs certificates in the name of an authority, whatever that name is.
+//! Signs certificates on behalf of a certificate authority, regardless of the structure of its distinguished name.
 //!
-//! A certificate must repeat its authority's name byte for byte. rcgen keeps one value for each type of a name's parts, so it
-//! would drop the second `DC=` or `OU=`, and it refuses parts with several values. So it gets no name at all, and the
-//! authority's own bytes are put into its certificate, which is then signed again.
+//! A certificate's issuer must match the authority's name byte for byte. rcgen keeps only one value per attribute type,
+//! so it would drop a second `DC=` or `OU=`, and it rejects multi-valued name components. rcgen is therefore given an
+//! empty issuer name. The authority's original name bytes are then spliced into the resulting certificate, which is
+//! signed again.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, Error, KeyIdMethod, KeyPair, SigningKey};
@@ -10,18 +11,18 @@ use x509_parser::{certificate::X509Certificate, extensions::ParsedExtension, par
 
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
-/// Characters in a line of PEM.
+/// Number of Base64 characters per line in a PEM file.
 const LINE_BYTES: usize = 64;
 
-/// An authority's key and name.
+/// A certificate authority's signing key and distinguished name.
 pub(super) struct Issuer {
     nameless: rcgen::Issuer<'static, KeyPair>,
-    /// In DER.
+    /// The authority's DER-encoded distinguished name.
     name: Vec<u8>,
 }
 
 impl Issuer {
-    /// The authority with this certificate and key.
+    /// Creates an issuer from a certificate authority's DER-encoded certificate and its private key.
     pub(super) fn new(certificate: &[u8], key: KeyPair) -> Result<Self, Error> {
         let certificate = parsed(certificate)?;
         let mut params = CertificateParams::default();
@@ -34,16 +35,16 @@ impl Issuer {
         Ok(Self { nameless: rcgen::Issuer::new(params, key), name: certificate.subject().as_raw().to_vec() })
     }
 
-    /// A certificate for this key, in PEM.
+    /// Signs a certificate for `key` with the given parameters, and returns it in PEM format.
     pub(super) fn sign(&self, params: &CertificateParams, key: &KeyPair) -> Result<String, Error> {
         let draft = params.signed_by(key, &self.nameless)?;
         let parts = parts_of(draft.der())?;
         let [body, algorithm, _] = parts[..] else { return Err(Error::CouldNotParseCertificate) };
         let mut fields = parts_of(body)?;
-        // Version, serial number and algorithm come before the issuer (RFC 5280, section 4.1).
+        // The issuer is the fourth field, after the version, serial number and algorithm (RFC 5280, section 4.1).
         *fields.get_mut(3).ok_or(Error::CouldNotParseCertificate)? = &self.name;
         let body = element(SEQUENCE, &fields);
-        // The first byte of a bit string counts its unused bits.
+        // The first byte of a DER bit string is the number of unused bits.
         let signature = element(BIT_STRING, &[&[0], &self.nameless.key().sign(&body)?]);
         let text = STANDARD.encode(element(SEQUENCE, &[&body, algorithm, &signature]));
         let lines: Vec<_> = text.as_bytes().chunks(LINE_BYTES).map(String::from_utf8_lossy).collect();
@@ -55,7 +56,7 @@ fn parsed(certificate: &[u8]) -> Result<X509Certificate<'_>, Error> {
     parse_x509_certificate(certificate).map(|(_, parsed)| parsed).map_err(|_| Error::CouldNotParseCertificate)
 }
 
-/// The elements of a sequence in DER, each with its header.
+/// Splits a DER sequence into its elements, each including its header.
 fn parts_of(sequence: &[u8]) -> Result<Vec<&[u8]>, Error> {
     use x509_parser::asn1_rs::{Any, FromDer};
     let first = |bytes| Any::from_der(bytes).map_err(|_| Error::CouldNotParseCertificate);
@@ -69,7 +70,7 @@ fn parts_of(sequence: &[u8]) -> Result<Vec<&[u8]>, Error> {
     Ok(parts)
 }
 
-/// An element in DER with these contents.
+/// Encodes a DER element with the given tag and the concatenation of `contents`.
 fn element(tag: u8, contents: &[&[u8]]) -> Vec<u8> {
     let contents = contents.concat();
     let length: Vec<u8> = contents.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();

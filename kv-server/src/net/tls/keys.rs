@@ -1,4 +1,4 @@
-//! One version of a node's certificate files: checked, and ready for handshakes.
+//! A validated version of a node's certificate files, ready for use in TLS handshakes.
 
 use std::{
     collections::BTreeMap,
@@ -23,26 +23,26 @@ use x509_parser::{certificate::X509Certificate, error::X509Error, time::ASN1Time
 
 use super::settings::{ClientCertificates, TlsConfig};
 
-/// The DNS name that makes a certificate that of a node.
+/// The DNS name that identifies a certificate as belonging to a node.
 pub const NODE_NAME: &str = "kv-node";
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-/// The proof that a caller has given of who it is.
+/// The credentials that the remote end of a connection presented during the TLS handshake.
 #[derive(Clone, Debug)]
 pub(crate) enum Credentials {
-    /// It speaks no TLS.
+    /// The connection does not use TLS.
     Plain,
-    /// It has shown no certificate.
+    /// The connection uses TLS, but no client certificate was presented.
     Anonymous,
-    /// Its certificate is not valid, for this reason.
+    /// The presented certificate is invalid, for the given reason.
     Invalid(String),
-    /// It has a valid certificate that is not a node's, with its common name if a user could have that.
+    /// A valid certificate that is not a node certificate. Contains its common name if that is a valid user name.
     Client(Option<String>),
-    /// It has this valid certificate of a node.
+    /// A valid node certificate.
     Node(CertificateDer<'static>),
 }
 
-/// The contents of the files.
+/// The contents of a node's certificate, key and CA files.
 #[derive(PartialEq, Eq)]
 pub(super) struct Files {
     certificate: Pem,
@@ -58,7 +58,8 @@ impl Files {
     }
 }
 
-/// The settings of rustls for each port and for connections to peers.
+/// The rustls configurations for each port and for outgoing peer connections, built from one version of the certificate
+/// files.
 pub(crate) struct TlsContext {
     pub(crate) for_clients: Arc<ServerConfig>,
     pub(crate) for_peers: Arc<ServerConfig>,
@@ -66,24 +67,26 @@ pub(crate) struct TlsContext {
     pub(crate) to_peers: Arc<ClientConfig>,
     /// The node's own certificate.
     pub(crate) own: CertificateDer<'static>,
-    /// The time in which all certificates of its chain are valid.
+    /// The period during which all certificates in the node's chain are valid.
     pub(super) valid: RangeInclusive<SystemTime>,
-    /// The authorities in `--tls-ca`. rustls ignores their ends, but OpenSSL and Go don't.
+    /// The expiry times of the certificate authorities in `--tls-ca`. rustls ignores CA expiry, but OpenSSL and Go
+    /// enforce it.
     pub(super) authorities: Vec<AuthorityExpiry>,
     pub(super) files: Files,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The end of an authority.
+/// The name and expiry time of a certificate authority.
 pub(super) struct AuthorityExpiry {
     pub(super) name: String,
     pub(super) expires: SystemTime,
-    /// Whether it has signed the node's own chain.
+    /// Whether this authority signed the node's own certificate chain.
     pub(super) is_own: bool,
 }
 
 impl TlsContext {
-    /// Checks the files as peers will, who reach this node at `host`.
+    /// Validates the certificate files the same way as a peer that connects to this node at `host`, and builds the
+    /// rustls configurations.
     pub(super) fn new(files: Files, host: &str, clients: ClientCertificates) -> Result<Self, String> {
         let provider = transport::provider();
         let name = format!("{:?}", files.certificate);
@@ -126,7 +129,8 @@ impl TlsContext {
         })
     }
 
-    /// Judges the certificates that a caller has shown in a completed handshake.
+    /// Verifies the certificate chain that the remote end presented in a completed handshake, and returns the resulting
+    /// credentials.
     pub(crate) fn verify_caller(&self, shown: &[CertificateDer<'static>]) -> Credentials {
         let Some((own, chain)) = shown.split_first() else { return Credentials::Anonymous };
         match self.verifier.verify_client_cert(own, chain, UnixTime::now()) {
@@ -137,7 +141,7 @@ impl TlsContext {
     }
 }
 
-/// The common name of a certificate, if it has exactly one, and a user could have it.
+/// Returns a certificate's common name, if it has exactly one and that is a valid user name.
 fn user_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let parsed = parsed(certificate)?;
     let mut names = parsed.subject().iter_common_name();
@@ -145,7 +149,7 @@ fn user_name(certificate: &CertificateDer<'_>) -> Option<String> {
     (names.next().is_none() && is_name(name)).then(|| name.to_owned())
 }
 
-/// The end of a certificate's validity.
+/// Returns the time at which a certificate expires.
 pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     time_of(parsed(certificate)?.validity().not_after)
 }
@@ -162,7 +166,8 @@ fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-/// The ends of these authorities. One that was renewed with its name and key counts once, with its later end.
+/// Returns the expiry time of each certificate authority. An authority that was renewed with the same name and key is
+/// listed once, with the later expiry.
 fn authority_expiries(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityExpiry> {
     let chain: Vec<_> = chain.iter().filter_map(parsed).collect();
     let mut ends = BTreeMap::new();
@@ -171,7 +176,8 @@ fn authority_expiries(authorities: &[CertificateDer<'_>], chain: &[CertificateDe
         let name = authority.subject();
         let key = authority.public_key();
         let has_signed = |link: &X509Certificate<'_>| {
-            // x509-parser knows fewer algorithms than rustls, so only a signature that is surely another's rules it out.
+            // x509-parser supports fewer algorithms than rustls, so only a definite signature mismatch rules out this
+            // authority.
             link.issuer().as_raw() == name.as_raw()
                 && link.verify_signature(Some(key)) != Err(X509Error::SignatureVerificationError)
         };
@@ -193,16 +199,18 @@ pub(super) fn server_config(
         .with_client_cert_verifier(Arc::clone(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(own))));
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-    // Each connection proves its key anew.
+    // Disable session resumption, so that every connection has to prove possession of its key.
     config.send_tls13_tickets = 0;
     Arc::new(config)
 }
 
-/// Checks in the handshake only that a caller has the key of its certificate. [`TlsContext::verify_caller`] checks the certificate right
-/// after it, before the first byte of a call is read.
+/// A client certificate verifier that only checks that the client holds the certificate's private key.
+/// [`TlsContext::verify_caller`] verifies the certificate itself right after the handshake, before any request bytes
+/// are read.
 ///
-/// In TLS 1.3 a caller has finished its handshake before the server sees its certificate. An alert then reaches most gRPC
-/// libraries as a broken connection, and they retry for ever. A refused call says why.
+/// In TLS 1.3, the client finishes its handshake before the server sees its certificate. Most gRPC libraries therefore
+/// see a TLS alert as a broken connection, and retry forever. Rejecting the call instead lets the node report the
+/// reason.
 #[derive(Debug)]
 struct KeyPossessionVerifier(Arc<dyn ClientCertVerifier>);
 

@@ -1,7 +1,7 @@
-//! The certificates of a node, and an authority that makes them.
+//! A node's TLS certificates, and a certificate authority that issues them.
 //!
-//! Invariant: a node takes only files that pass the checks of its peers. If new files fail them, it keeps the old ones.
-//! A change of files concerns new connections only.
+//! Invariant: a node only uses certificate files that its peers would accept. If new files fail validation, it keeps
+//! using the old ones. Changed files only affect new connections.
 
 mod authority;
 mod issuer;
@@ -28,25 +28,26 @@ pub use self::{
     settings::{ClientCertificates, TlsConfig, TlsMode},
 };
 
-/// Pause between two looks at the files.
+/// Interval between checks for changed certificate files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// With fewer days left, the node warns once a day.
+/// The node logs a daily warning once a certificate expires in fewer than this many days.
 const WARNING_DAYS: f64 = 14.0;
 
-/// The certificates of a running node.
+/// The TLS certificates of a running node, which are reloaded when their files change.
 pub(crate) struct NodeTls {
     pub(crate) config: TlsConfig,
-    /// The host at which peers reach the node.
+    /// The host name or IP address at which peers reach the node.
     host: String,
-    /// The host that clients are told, if the first certificate has named it.
+    /// The host advertised to clients. Only set if the initial certificate covered it, in which case renewed
+    /// certificates must too.
     client_host: OnceLock<String>,
     keys: Mutex<Arc<TlsContext>>,
-    /// Held during a reload, so that older files never replace newer ones. The event loop never takes it.
+    /// Held during a reload, so that older files never replace newer ones. The event loop never takes this lock.
     reloading: Mutex<()>,
 }
 
 impl NodeTls {
-    /// Reads and checks the files.
+    /// Reads and validates the node's certificate files.
     pub(crate) fn open(config: &TlsConfig, host: &str) -> Result<Arc<Self>, String> {
         let keys = Mutex::new(Arc::new(TlsContext::new(Files::read(config)?, host, config.client_certificates)?));
         Ok(Arc::new(Self {
@@ -58,12 +59,13 @@ impl NodeTls {
         }))
     }
 
-    /// The version for new connections.
+    /// Returns the current TLS configuration, for use by new connections.
     pub(crate) fn keys(&self) -> Arc<TlsContext> {
         Arc::clone(&lock(&self.keys))
     }
 
-    /// Notes the host that clients are told. If the certificate names it, later ones must too.
+    /// Records the host that is advertised to clients. If the current certificate covers that host, renewed
+    /// certificates must too. Otherwise logs a warning.
     pub(crate) fn serve_clients_at(&self, host: &str) {
         if names(&self.keys().own, host) {
             self.client_host.get_or_init(|| host.to_owned());
@@ -72,7 +74,8 @@ impl NodeTls {
         }
     }
 
-    /// Why callers refuse the node's certificate now; `None` if it is valid.
+    /// Returns why clients and peers would currently reject the node's certificate, or `None` if it is within its
+    /// validity period.
     pub(crate) fn invalid_reason(&self) -> Option<String> {
         let valid = self.keys().valid.clone();
         let now = SystemTime::now();
@@ -85,15 +88,15 @@ impl NodeTls {
         Some(format!("the node's certificate {what} {time}, so nobody can connect; {advice}"))
     }
 
-    /// Days until the node's certificate, or an authority that has signed it, expires.
+    /// Returns the number of days until the node's certificate, or an authority that signed it, expires.
     pub(crate) fn days_left(&self) -> f64 {
         let keys = self.keys();
         let signers = keys.authorities.iter().filter(|authority| authority.is_own);
         days_until(signers.map(|authority| authority.expires).fold(*keys.valid.end(), Ord::min))
     }
 
-    /// Publishes the days that the certificate and the authorities have left. Returns whether any has few, and warns of
-    /// those if `warns`.
+    /// Publishes the days until the node's certificate and the authorities expire as metrics. Returns whether any of
+    /// them expires soon, and logs warnings for those if `warns` is set.
     fn check_expiry(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
         let keys = self.keys();
         let own = days_until(*keys.valid.end());
@@ -116,7 +119,7 @@ impl NodeTls {
         own.min(first) < WARNING_DAYS
     }
 
-    /// Reads the files again, and returns whether they have changed. It waits for the disk.
+    /// Reloads the certificate files, and returns whether they changed. Performs blocking I/O.
     pub(crate) fn reload(&self) -> Result<bool, String> {
         let _alone = lock(&self.reloading);
         let files = Files::read(&self.config)?;
@@ -134,8 +137,8 @@ impl NodeTls {
         Ok(true)
     }
 
-    /// Follows the files, and watches the ends of the certificates. It compares contents, so it also sees a
-    /// link that is pointed elsewhere.
+    /// Reloads the certificate files whenever they change, and monitors certificate expiry. Changes are detected by
+    /// comparing contents, so repointing a symbolic link is detected too.
     pub(crate) async fn watch_files(self: Arc<Self>, metrics: &Metrics) {
         let days = [
             metrics.custom_gauge(
@@ -167,7 +170,7 @@ impl NodeTls {
             let tls = Arc::clone(&self);
             let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
             failures = if reloaded.is_ok() { 0 } else { failures + 1 };
-            // A single failure is expected, because a certificate and its key are replaced one after the other.
+            // A single failure is expected, because a certificate and its key are not replaced atomically.
             unusable.set(u8::from(failures > 1).into());
             match reloaded {
                 Ok(true) => {
@@ -183,7 +186,7 @@ impl NodeTls {
     }
 }
 
-/// Negative for the past.
+/// Returns the number of days until `time`, which is negative if it is in the past.
 fn days_until(time: SystemTime) -> f64 {
     match time.duration_since(SystemTime::now()) {
         Ok(left) => left.div_duration_f64(DAY),

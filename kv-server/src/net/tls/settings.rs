@@ -1,25 +1,27 @@
-//! The settings of TLS.
+//! TLS settings.
 
 use std::path::PathBuf;
 
-/// The certificates of a node, and what it asks of callers. All files are in the PEM format.
+/// A node's TLS configuration: its certificate files, and what it requires of clients. All files are in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsConfig {
-    /// The node's certificate, followed by those of intermediate authorities. It names `kv-node` and the node's host.
+    /// Path of the node's certificate, followed by any intermediate CA certificates. The certificate must cover the
+    /// name `kv-node` and the node's host.
     pub certificate: PathBuf,
-    /// The private key of the certificate.
+    /// Path of the certificate's private key.
     pub key: PathBuf,
-    /// The authorities that sign the certificates of nodes and clients.
+    /// Path of the CA certificates that sign node and client certificates.
     pub authorities: PathBuf,
-    /// Whether the node also takes and opens connections without TLS.
+    /// Whether the node also accepts and opens connections without TLS.
     pub mode: TlsMode,
-    /// Whether clients need a certificate.
+    /// Whether clients must present a certificate.
     pub client_certificates: ClientCertificates,
 }
 
 impl TlsConfig {
-    /// Requires TLS of everybody, and of clients a certificate or a token.
+    /// Creates a configuration that requires TLS on all connections, and requires clients to present a certificate or a
+    /// token.
     pub fn new(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>, authorities: impl Into<PathBuf>) -> Self {
         Self {
             certificate: certificate.into(),
@@ -31,24 +33,25 @@ impl TlsConfig {
     }
 }
 
-/// Whether a node with certificates also takes and opens connections without TLS.
+/// Whether a node that has certificates also accepts and opens connections without TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsMode {
-    /// It takes both kinds, and dials TLS first. This protects nothing: it is the step between no TLS and `Require`.
+    /// The node accepts both TLS and plaintext connections, and tries TLS first when it connects to others. This
+    /// provides no protection, and is only an intermediate step when migrating from no TLS to `Require`.
     Accept,
-    /// It serves and dials TLS only.
+    /// The node only serves and opens TLS connections.
     Require,
 }
 
-/// Whether clients need a certificate. Health checks never do.
+/// Whether clients must present a TLS certificate. Health checks never need one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// The node refuses a client without one, until authentication is on. Then a token is enough.
+    /// Clients without a certificate are rejected until authentication is enabled. After that, a token is sufficient.
     OrToken,
-    /// The node refuses a client without one, also if it has a token.
+    /// Clients without a certificate are rejected, even if they have a token.
     Required,
-    /// The node serves a client without one, and refuses a client with a wrong one.
+    /// Clients without a certificate are served, but clients with an invalid certificate are rejected.
     Optional,
-    /// The node asks for none.
+    /// The node does not request client certificates.
     Off,
 }

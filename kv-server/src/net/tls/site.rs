@@ -1,4 +1,5 @@
-//! The certificate that a socket server shows to browsers. Any authority may have signed it, and no caller is asked for one.
+//! The TLS certificate that a socket server presents to browsers. It may be signed by any certificate authority, and no
+//! client certificates are requested.
 
 use std::{
     cell::RefCell,
@@ -18,7 +19,7 @@ use super::{
     keys::{expiry, server_config},
 };
 
-/// A certificate and its key, which follow their files.
+/// A socket server's TLS certificate and key, which are reloaded when their files change.
 pub(crate) struct SiteTls {
     paths: (PathBuf, PathBuf),
     current: RefCell<LoadedCertificate>,
@@ -31,24 +32,25 @@ struct LoadedCertificate {
 }
 
 impl SiteTls {
-    /// Reads and checks the files of the certificate and the key.
+    /// Reads and validates the certificate and key files.
     pub(crate) fn open(certificate_path: PathBuf, key_path: PathBuf) -> Result<Self, String> {
         let (certificate, key) = read(&certificate_path, &key_path)?;
         let version = LoadedCertificate::new(certificate, key)?;
         Ok(Self { paths: (certificate_path, key_path), current: RefCell::new(version) })
     }
 
-    /// The acceptor for a new connection.
+    /// Returns a TLS acceptor with the current certificate, for a new connection.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         self.current.borrow().acceptor.clone()
     }
 
-    /// Negative once the certificate has expired.
+    /// Returns the number of days until the certificate expires, which is negative once it has expired.
     pub(crate) fn days_left(&self) -> f64 {
         days_until(self.current.borrow().expires)
     }
 
-    /// Takes the files whenever they have changed, unless they can't be used.
+    /// Reloads the certificate and key whenever their files change. If the new files are unusable, the old ones stay in
+    /// use.
     pub(crate) async fn watch_files(&self) -> Infallible {
         let mut failures = 0_u64;
         loop {
@@ -58,7 +60,7 @@ impl SiteTls {
                 continue;
             };
 
-            // The first failure may lie between the replacements of the two files.
+            // Don't warn about the first failure, which may occur when only one of the two files has been replaced.
             failures += 1;
             if failures % 60 == 2 {
                 tracing::warn!(%reason, "the certificate files can't be used; keeping the previous ones");

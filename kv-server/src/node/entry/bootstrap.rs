@@ -1,5 +1,5 @@
-//! Takes part in the founding of the cluster: runs the core's protocol, sends its messages and writes the identity
-//! file.
+//! Drives this node's part in bootstrapping a cluster: runs the core's bootstrap protocol, sends its messages and
+//! writes the identity file.
 
 use std::sync::Arc;
 
@@ -18,22 +18,24 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// The protocol, with the data directory that it writes to.
+/// Runs the core's bootstrap protocol, and persists its state in the node's data directory.
 pub(crate) struct BootstrapDriver {
     bootstrapper: Bootstrapper,
     directory: DataDirectory,
     shared: Arc<Shared>,
-    /// Outputs from the start that are carried out once the event loop runs.
+    /// The protocol's initial outputs, which are executed once the event loop is running.
     initial_outputs: Vec<BootstrapOutput>,
-    /// Configuration, description and entropy, for a listed node that has to join after all.
+    /// The configuration, node description and entropy to use if a node listed in `--peers` has to join an existing
+    /// cluster instead.
     as_joiner: Box<(Config, NodeDescription, u128)>,
 }
 
 impl BootstrapDriver {
-    /// Starts from the state of the directory. The log must exist already.
+    /// Starts the bootstrap protocol from the state in the data directory. The WAL directory must already exist.
     ///
     /// # Errors
-    /// If the configuration contradicts the directory or is invalid.
+    /// Fails if the configuration is invalid or conflicts with the data directory, or if the start can't be recorded on
+    /// disk.
     pub(super) fn begin(
         config: &Config,
         directory: DataDirectory,
@@ -66,9 +68,10 @@ impl BootstrapDriver {
         })?;
 
         shared.identity.set_incarnation(bootstrapper.identity().incarnation);
-        // The low half reveals nothing about the incarnation, which is a hash of the whole.
+        // The low half of the entropy reveals nothing about the incarnation, which is a hash of the whole value.
         shared.peering.starts.count_start(&directory, entropy as u64)?;
-        // Incarnations are hashes of the entropy, and that of the joiner must be none that the founding has seen.
+        // Incarnations are hashes of the entropy. Invert it, so that the joiner's incarnation differs from any used
+        // during bootstrap.
         let as_joiner = Box::new((config.clone(), own.clone(), !entropy));
         Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), initial_outputs, as_joiner })
     }
@@ -77,7 +80,8 @@ impl BootstrapDriver {
         self.bootstrapper.record_handshake(cluster);
     }
 
-    /// Gives up the node's id and begins to join, if the protocol says so.
+    /// Gives up the node's id and returns a driver for joining, if the bootstrap protocol found that the node must join
+    /// an existing cluster.
     pub(super) fn join_instead(&self) -> Option<JoinDriver> {
         if !self.bootstrapper.must_join() {
             return None;
@@ -95,19 +99,19 @@ impl BootstrapDriver {
         Membership::read(&self.directory, identity.node, record, None).map(Some)
     }
 
-    /// Carries out the outputs from the start. Returns `true` once the cluster is founded.
+    /// Executes the protocol's initial outputs. Returns `true` once the cluster is bootstrapped.
     pub(super) fn start(&mut self, peers: &Peers) -> bool {
         let outputs = std::mem::take(&mut self.initial_outputs);
         self.perform(outputs, peers)
     }
 
-    /// Handles a tick.
+    /// Advances the bootstrap protocol by one tick. Returns `true` if that completed the bootstrap.
     pub(super) fn tick(&mut self, peers: &Peers) -> bool {
         let outputs = self.bootstrapper.tick();
         self.perform(outputs, peers)
     }
 
-    /// Handles a message.
+    /// Handles a bootstrap message from another node. Returns `true` if that completed the bootstrap.
     pub(super) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &Peers) -> bool {
         let outputs = self.bootstrapper.message(from, message);
         self.perform(outputs, peers)
@@ -115,7 +119,8 @@ impl BootstrapDriver {
 
     fn perform(&mut self, mut outputs: Vec<BootstrapOutput>, peers: &Peers) -> bool {
         let mut is_bootstrapped = false;
-        // A stored file lets the protocol go on at once, and its new outputs are carried out in the next pass.
+        // Persisting the identity file lets the protocol continue immediately. Its new outputs are executed in the next
+        // iteration.
         while !outputs.is_empty() {
             for output in std::mem::take(&mut outputs) {
                 match output {
@@ -129,10 +134,11 @@ impl BootstrapDriver {
                         self.shared.identity.set_incarnation(self.bootstrapper.identity().incarnation);
                         outputs.extend(self.bootstrapper.persisted());
                     }
-                    // The record is in the directory by now.
+                    // The bootstrap record was already persisted.
                     BootstrapOutput::Bootstrapped(_) => {
                         is_bootstrapped = true;
-                        // No older build has run here, and the new cluster would stay at the first level.
+                        // Release the upgrade hold. No older build has run here, and the hold would keep the new
+                        // cluster at the first level.
                         self.shared.peering.hold.release();
                     }
                     BootstrapOutput::Waiting(reason) => {
@@ -157,8 +163,9 @@ impl BootstrapDriver {
     }
 }
 
-/// The settings with which a member of a founded cluster starts. Members come and go, so the configured ones may differ
-/// from those of the founding. The other settings can't be changed, and are checked if they are given.
+/// Returns the bootstrap settings for restarting a member of an already bootstrapped cluster. The members come from the
+/// bootstrap record, since the configured ones may differ after membership changes. The other settings are immutable,
+/// and are validated against the record if the configuration provides them.
 fn settings(config: &Config, record: &BootstrapRecord) -> BootstrapSettings {
     let members = record.members.iter().map(|member| (member.node, member.peer_address.clone())).collect();
     let (shards, replication, durability) = match config.join.is_empty() {

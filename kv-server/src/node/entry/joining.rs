@@ -1,12 +1,13 @@
-//! Joins a cluster that exists.
+//! Joins an existing cluster.
 //!
-//! 1. The data directory gets an incarnation, synced.
-//! 2. The node asks the configured addresses in turn, until one answers. The cluster gives the same id to the same
-//!    incarnation, however often it asks. A further member of a host asks the first one, so it needs no invitation.
-//! 3. The answer is stored, synced: first in which life of the cluster the node joins it, and the users, then all else. Only
-//!    then does the node greet others as a member.
+//! 1. The node writes and syncs a new incarnation to its data directory.
+//! 2. It sends a join request to each configured address in turn, until one responds. The cluster always assigns the
+//!    same id to the same incarnation, so the request is idempotent. An additional member of a host joins through the
+//!    host's first member, so it needs no invitation.
+//! 3. It writes and syncs the response: first the cluster's incarnation and the users, then everything else. Only then
+//!    does it identify itself as a member in handshakes.
 //!
-//! After a crash in step 1 or 2 the node asks again, and after one in step 3 it begins as a member.
+//! After a crash in step 1 or 2, the node resends its request. After a crash in step 3, it starts as a member.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -33,33 +34,37 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// How long one node may take to answer. It may have to wait for the node that leads the meta shard.
+/// Timeout for a join request to one node, which may itself have to wait for the leader of the meta shard.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a node with `--peers` first waits for calls to a member at its address. Peers repeat them twice a second.
+/// How long a node started with `--peers` waits, before its first join request, for peers to contact an existing member
+/// at its address. Peers retry twice per second.
 const CALL_WAIT: Duration = Duration::from_secs(2);
-/// Pause before the next address is asked.
+/// Delay before sending the join request to the next address.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The same after the refusal of a further member. Each request is an entry of the meta shard.
+/// Delay before retrying after the cluster rejected an additional member of a host. It is longer because each request
+/// adds an entry to the meta shard's log.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The beginning of the reason why a node that joins is not ready. It refuses all requests with that reason.
+/// Prefix of the reason that a joining node reports for not being ready. The node rejects all requests with that
+/// reason.
 const WAITING: &str = "waiting to join the cluster";
 
-/// The node's part, with the data directory that it writes to.
+/// Drives this node's side of joining an existing cluster, and persists its state in the node's data directory.
 pub(crate) struct JoinDriver {
     directory: DataDirectory,
     shared: Arc<Shared>,
     file: JoinerFile,
-    /// Addresses for peers of the nodes to ask.
+    /// Peer addresses of the nodes to send join requests to.
     seed_addresses: Vec<String>,
     request: v1::JoinRequest,
 }
 
 impl JoinDriver {
-    /// Stores the incarnation of a new directory, or continues with that of a used one.
+    /// Prepares to join a cluster. Persists a new incarnation in an unused data directory, or resumes with the stored
+    /// one.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails on a disk error.
     pub(super) fn begin(
         config: &Config,
         mut directory: DataDirectory,
@@ -67,7 +72,7 @@ impl JoinDriver {
         shared: &Arc<Shared>,
         own: &NodeDescription,
     ) -> Result<Self, Failure> {
-        // The low half reveals nothing about the incarnation, which is a hash of the whole.
+        // The low half of the entropy reveals nothing about the incarnation, which is a hash of the whole value.
         shared.peering.starts.count_start(&directory, entropy as u64)?;
         let file = match directory.joiner() {
             Some(file) => file.clone(),
@@ -92,7 +97,7 @@ impl JoinDriver {
         Membership::read(&self.directory, node, record, Some(map)).map(Some)
     }
 
-    /// Begins to ask.
+    /// Spawns the task that sends join requests until the node is admitted.
     pub(super) fn start(&self) {
         let addresses = self.seed_addresses.clone();
         let request = self.request.clone();
@@ -100,7 +105,8 @@ impl JoinDriver {
             .spawn("the join request", |shared| async move { join_with_retries(&shared, &addresses, &request).await });
     }
 
-    /// Stores the answer. True if it is one, and is on the disk.
+    /// Persists the node's admission to the cluster. Returns `true` on success, and `false` if the node was already
+    /// admitted or the write failed.
     pub(super) fn on_admitted(&mut self, admittance: Admittance) -> bool {
         if self.file.admittance.is_some() {
             return false;
@@ -117,23 +123,25 @@ impl JoinDriver {
     }
 }
 
-/// Asks one address after the other until one has an answer, and reports what is waited for.
+/// Sends the join request to each address in turn until the node is admitted. Meanwhile, publishes the failures as the
+/// reason why the node is not ready.
 async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
     let has_peer_list = shared.identity.has_peer_list;
     let taken_for_member = &shared.peering.taken_for_member;
 
-    // If peers call this node in a member's place, its first request can already ask to replace that member.
+    // If peers connect to this node expecting an existing member, its first request can already ask to replace that
+    // member.
     if has_peer_list {
         let _has_a_new_address = timeout(CALL_WAIT, taken_for_member.cancelled()).await;
     }
 
     let first = shared.host.first();
-    // A further member asks only the first member of its host, so a single address stands for that in the reasons.
+    // An additional member only contacts its host's first member, so use a single address to label the failure reasons.
     for address in addresses.iter().take(if first.is_some() { 1 } else { usize::MAX }).cycle() {
-        // Only calls that arrive here show that the address is this node's. One with a copy of a member's configuration
-        // would otherwise replace that member at its next restart.
+        // Only incoming connections prove that the address belongs to this node. Otherwise, a node with a copy of a
+        // member's configuration would replace that member at its next restart.
         let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
         let answer = match &first {
             Some(first) => join_host(shared, first, request).await,
@@ -148,8 +156,8 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
 
         match answer.and_then(|response| membership::parse_join_response(response, shared.identity.incarnation())) {
-            // The admittance makes the node a member, so the users and the cluster's incarnation must be on disk before
-            // it.
+            // The admission makes the node a member, so the users and the cluster's incarnation must be persisted
+            // first.
             Ok(admittance) => match store_prerequisites(shared, cluster_incarnation, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
@@ -164,7 +172,8 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                               --peer and `kv status`";
                 reasons.insert(address, reason.to_owned());
             }
-            // A further member keeps asking instead, because its end would stop the members that serve.
+            // An additional member keeps retrying instead, because its failure would also stop the host's serving
+            // members.
             Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() => {
                 let sentence = format!("the cluster rejected this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
@@ -190,8 +199,8 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
     }
 }
 
-/// A refusal without the reasons of another node that waits to join. Those quote this node's reasons, so both would grow with
-/// each request. They also come behind the words of a member that has passed the request on.
+/// Strips the reasons of another joining node from its rejection message. Those reasons quote this node's own, so both
+/// would grow with every request. They may also follow text added by a member that forwarded the request.
 fn without_quoted_reasons(refusal: &str) -> String {
     match refusal.split_once(WAITING) {
         Some((before, _)) => format!("{before}it has an empty data directory, and waits to join too"),
@@ -199,24 +208,26 @@ fn without_quoted_reasons(refusal: &str) -> String {
     }
 }
 
-/// Has the first member of the host ask for a further one.
+/// Sends an additional member's join request through the first member of its host.
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
-    // A leader of an older build would ignore the host, and admit the member as a machine of its own.
+    // A leader that runs an older build would ignore the host, and admit the member as a separate machine.
     if map.map().members.level < Level::HOSTS {
-        // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.
+        // The upgrade waits for this host to be ready, so this member must not block readiness. The additional members
+        // of all hosts join once the upgrade finishes.
         further.lifecycle.exempt_from_readiness();
         let reason = "further members join once all nodes run this version, and no upgrade is held";
         return Err(Error::not_applied(ErrorKind::NoQuorum, reason));
     }
-    // A member of this host that had the address has lost its directory.
+    // If an earlier member of this host had the same address, it lost its data directory and must be replaced.
     let mut members = map.map().members.hosts.members(host).into_iter().filter_map(|member| map.node(member));
     let replaces = members.any(|member| member.peer_address == request.peer_address && !first.is_on_host(member.node));
     membership::join(first, v1::JoinRequest { host: host.0, replaces, ..request }).await
 }
 
-/// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
+/// Persists the users and the cluster's incarnation from a join response, which the node needs before it can start as a
+/// member. Returns `false` if the disk is full.
 async fn store_prerequisites(
     shared: &Shared,
     cluster_incarnation: ClusterIncarnation,

@@ -1,4 +1,4 @@
-//! The facts about its cluster that a data directory holds.
+//! Reads what a data directory records about the node's cluster.
 
 use std::path::Path;
 
@@ -16,24 +16,24 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// All that a node knows of its cluster when it begins as a member.
+/// Everything that a node knows about its cluster when it starts as a member.
 pub(crate) struct Membership {
-    /// The node.
+    /// This node's id.
     pub(crate) node: NodeId,
-    /// The founding record.
+    /// The cluster's bootstrap record.
     pub(crate) record: BootstrapRecord,
-    /// The newest map that the node has stored; `None` if it has none and took part in the founding.
+    /// The newest shard map that the node has stored, or `None` for an initial member that has not stored one yet.
     pub(crate) map: Option<ShardMap>,
-    /// If the node joined after the founding: the version of the map that admitted it.
+    /// The version of the shard map that admitted the node, or `None` if it is an initial member.
     pub(crate) admitted: Option<MapVersion>,
 }
 
 impl Membership {
-    /// A directory's knowledge of its cluster. A stored map that is newer than the one that admitted the node replaces
-    /// it.
+    /// Reads the node's cluster membership from its data directory. Uses the stored shard map or the map that
+    /// `admitted` the node, whichever is newer.
     ///
     /// # Errors
-    /// If the disk fails, or if the node knows that it was removed from the cluster.
+    /// Fails on a disk error, or if the shard map shows that the node was removed from the cluster.
     pub(crate) fn read(
         directory: &DataDirectory,
         node: NodeId,
@@ -49,15 +49,15 @@ impl Membership {
         Ok(Self { node, record, map, admitted: admitted_at })
     }
 
-    /// Checks that the node runs in the host that the cluster knows it in. Elsewhere it could share a machine with another
-    /// vote of its shards.
+    /// Checks that the node is running in the host that the shard map assigns it to. Anywhere else, it could share a
+    /// machine with another voter of one of its shards.
     ///
     /// # Errors
-    /// If its directory was moved, or that of the first member was emptied.
+    /// Fails if the node's data directory was moved, or if the first member's data directory was wiped.
     pub(crate) fn check_host(&self, shared: &Shared, directory: &Path) -> Result<(), Failure> {
         let host = self.map.as_ref().map_or(self.node, |map| map.members.hosts.of(self.node));
         let incarnation = self.map.as_ref().and_then(|map| map.node(host)).map(|first| first.incarnation);
-        // The incarnation shows whether the first member is still the one with which this member has joined.
+        // The incarnation shows whether the first member is still the one through which this member joined.
         let is_there = match shared.host.first() {
             Some(first) => host != self.node && incarnation == Some(first.identity.incarnation()),
             None => host == self.node,
@@ -73,18 +73,18 @@ impl Membership {
         if is_there { Ok(()) } else { Err(Failure::new(Trouble::DataDirectory, message)) }
     }
 
-    /// The part that the node's tasks share.
+    /// Returns the cluster information that is shared among the node's tasks.
     pub(crate) fn cluster(&self) -> Cluster {
         Cluster { id: self.record.cluster_id(), record: self.record.clone(), admitted: self.admitted }
     }
 }
 
-/// The end of a node that was removed from its cluster.
+/// Returns the failure with which a node exits after it was removed from its cluster.
 pub(crate) fn removed_failure(node: NodeId) -> Failure {
     Failure::new(Trouble::DataDirectory, Refusal::Removed { node }.to_string())
 }
 
-/// Whether a start has failed with [`removed_failure`], for whichever node.
+/// Checks whether `failure` is a [`removed_failure`], for any node id.
 pub(crate) fn is_removal(failure: &Failure) -> bool {
     let words = |failure: &Failure| failure.message.replace(|letter: char| letter.is_ascii_digit(), "");
     words(failure) == words(&removed_failure(NodeId(0)))

@@ -1,8 +1,9 @@
-//! How a node comes to its cluster: it founds one with others, or joins one that exists.
+//! How a node becomes part of a cluster: it either bootstraps one together with other nodes, or joins an existing one.
 //!
-//! The data directory says which. An empty one joins if the configuration names nodes to ask, and otherwise takes part
-//! in a founding. One with an identity goes on as it began: then all configured addresses only say where members may be
-//! found. Only a node that `--peers` lists changes its way: it joins if it learns that the cluster exists.
+//! The data directory determines which. A node with an empty directory joins if its configuration lists nodes to
+//! contact, and otherwise takes part in a bootstrap. A node that already has an identity continues the way it started,
+//! and uses the configured addresses only as hints for finding members. The one exception is a node listed in
+//! `--peers`, which switches to joining if it learns that the cluster already exists.
 
 mod bootstrap;
 mod joining;
@@ -26,20 +27,20 @@ use crate::{
     support::stop::{Failure, Trouble},
 };
 
-/// The way of a node to its cluster.
+/// The way in which a node becomes a member of its cluster: by bootstrapping or by joining.
 pub(crate) enum ClusterEntry {
-    /// It takes part in the founding, or took part.
+    /// The node is taking part, or took part, in bootstrapping the cluster.
     Bootstrap(BootstrapDriver),
-    /// It joins, or has joined.
+    /// The node is joining, or has joined, an existing cluster.
     Joining(JoinDriver),
 }
 
 impl ClusterEntry {
-    /// Continues from the state of the directory. The log must exist already. `entropy` is random, and `own` says how
-    /// the node is reached.
+    /// Starts or resumes bootstrapping or joining, depending on the state of the data directory. The WAL directory must
+    /// already exist. `entropy` is a random number, and `own` describes how to reach this node.
     ///
     /// # Errors
-    /// If the configuration contradicts the directory or is invalid, or if the disk fails.
+    /// Fails if the configuration is invalid or conflicts with the data directory, or on a disk error.
     pub(crate) fn begin(
         config: &Config,
         directory: DataDirectory,
@@ -72,10 +73,10 @@ impl ClusterEntry {
         }
     }
 
-    /// The directory's knowledge of its cluster, if the node has begun before.
+    /// Reads the node's cluster membership from its data directory. Returns `None` if the node is not a member yet.
     ///
     /// # Errors
-    /// Those of [`Membership::read`].
+    /// Fails in the same cases as [`Membership::read`].
     pub(crate) fn membership(&self) -> Result<Option<Membership>, Failure> {
         match self {
             Self::Bootstrap(founding) => founding.membership(),
@@ -83,7 +84,8 @@ impl ClusterEntry {
         }
     }
 
-    /// Begins, once the event loop runs. Like all that follow, returns `true` once the node may begin as a member.
+    /// Starts bootstrapping or joining once the event loop is running. Returns `true` if the node may now start as a
+    /// member.
     pub(crate) fn start(&mut self, peers: &Peers) -> bool {
         match self {
             Self::Bootstrap(founding) => founding.start(peers),
@@ -94,7 +96,7 @@ impl ClusterEntry {
         }
     }
 
-    /// Handles a tick.
+    /// Handles a timer tick. Returns `true` if the node may now start as a member.
     pub(crate) fn tick(&mut self, peers: &Peers) -> bool {
         match self {
             Self::Bootstrap(founding) => founding.tick(peers),
@@ -102,12 +104,12 @@ impl ClusterEntry {
         }
     }
 
-    /// Handles a founding message. A node that joined leaves them to the founding members.
+    /// Handles a bootstrap message, which joining nodes ignore. Returns `true` if the node may now start as a member.
     pub(crate) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &mut Peers) -> bool {
         let Self::Bootstrap(founding) = self else { return false };
         let is_member = founding.message(from, message, peers);
         if let Some(joining) = founding.join_instead() {
-            // The connections have greeted their peers under the id that the node has just given up.
+            // The existing connections identified this node by the id that it just gave up.
             peers.disconnect();
             joining.start();
             *self = Self::Joining(joining);
@@ -115,14 +117,14 @@ impl ClusterEntry {
         is_member
     }
 
-    /// A member of this cluster has greeted the node.
+    /// Records that a member of the existing cluster `cluster` sent this node a handshake.
     pub(crate) fn on_member_handshake(&mut self, cluster: ClusterId) {
         if let Self::Bootstrap(founding) = self {
             founding.on_member_handshake(cluster);
         }
     }
 
-    /// The cluster has admitted the node.
+    /// Handles the node's admission to the cluster. Returns `true` if the node may now start as a member.
     pub(crate) fn on_admitted(&mut self, admittance: Admittance) -> bool {
         match self {
             Self::Bootstrap(_) => false,

@@ -1,4 +1,4 @@
-//! Keeps the requests that the core works on, and brings their results to their callers at the end of a turn.
+//! Tracks the requests that the core is processing, and delivers their results at the end of each event loop turn.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,18 +20,19 @@ use crate::{
     telemetry::{metrics::Metrics, vitals::Vitals},
 };
 
-/// The open requests of a node, and the results that have not left yet.
+/// Tracks a node's in-flight requests, and buffers their results until the end of the event loop turn.
 pub(super) struct ResponseDispatcher {
     inbox: Arc<Inbox>,
     metrics: Arc<Metrics>,
     vitals: Arc<Vitals>,
-    /// Requests to skip before the next sample.
+    /// Number of requests to skip before the next one is sampled for the node's statistics.
     until_next_sample: u32,
     pending: PendingRequests,
     slow: SlowRequests,
-    /// Streams with results that are not flushed yet.
+    /// Batch streams that have buffered results and need to be flushed.
     unflushed_streams: Vec<Arc<ResponseSender>>,
-    /// Results of single calls. They leave after all other outputs, so that another member of the host sees the turn's map.
+    /// Buffered results of single calls. They are sent after all other outputs of the turn, so that another member of
+    /// the host sees any shard map update from the same turn first.
     call_results: Vec<(CallSender, Result<Answer, Error>)>,
 }
 
@@ -44,20 +45,20 @@ impl ResponseDispatcher {
         Self { inbox, metrics, vitals, until_next_sample: 0, pending, slow, unflushed_streams, call_results }
     }
 
-    /// Number of requests that wait for the core.
+    /// Returns the number of requests that are waiting for a result from the core.
     pub(super) fn outstanding(&self) -> usize {
         self.pending.len()
     }
 
-    /// Gives a request its id, and returns it for the core.
+    /// Registers a pending request, and returns the request with a newly assigned id for submission to the core.
     pub(super) fn register(&mut self, pending: PendingRequest, mut request: Request) -> Request {
-        // Only some requests are sampled for the vitals. Each sample says how many to skip.
+        // Only sample some requests for the node's statistics. Each sample returns how many requests to skip.
         self.until_next_sample = self.until_next_sample.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
         request
     }
 
-    /// Takes the core's result for a request.
+    /// Handles the core's result for the request with the given id.
     pub(super) fn reply(&mut self, request: RequestId, result: Result<Answer, Error>, now: Time) {
         match self.pending.take(request) {
             Some(pending) => self.answer(pending, result, now),
@@ -65,13 +66,14 @@ impl ResponseDispatcher {
         }
     }
 
-    /// Ends the requests that wait for changes, because the node stops. They would keep their streams open for seconds.
+    /// Fails all long polls because the node is stopping. They would otherwise keep their streams open for several
+    /// seconds.
     pub(super) fn end_polls(&mut self, now: Time) {
         self.pending.take_polls().into_iter().for_each(|poll| self.answer(poll, Err(stopping()), now));
         self.send();
     }
 
-    /// Sends all results that are kept.
+    /// Sends all buffered results to their streams and calls.
     pub(super) fn send(&mut self) {
         for sender in self.unflushed_streams.drain(..) {
             sender.flush();
@@ -82,7 +84,8 @@ impl ResponseDispatcher {
         }
     }
 
-    /// Counts a result, and keeps it until [`Self::send`].
+    /// Records metrics for a request's result, and buffers the result until [`Self::send`]. Results for watches are
+    /// delivered immediately.
     pub(super) fn answer(&mut self, pending: PendingRequest, result: Result<Answer, Error>, now: Time) {
         let result = result.map_err(|error| self.inbox.for_caller(error));
         if pending.is_counted_here() {
@@ -96,7 +99,7 @@ impl ResponseDispatcher {
                 if let Some(charge) = charge {
                     charge.settle(&result.clone().and_then(answer_to_wire));
                 }
-                // The stream is flushed once, at the end of the turn, so that its results share a message.
+                // Flush the stream only once, at the end of the turn, so that its results share a message.
                 if sender.answer(operation, result) {
                     self.unflushed_streams.push(sender);
                 }

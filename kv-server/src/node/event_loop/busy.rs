@@ -1,4 +1,4 @@
-//! Measures which share of a core the event loop's thread uses.
+//! Measures the CPU utilization of the event loop thread, as a fraction of one core.
 
 use std::{
     collections::VecDeque,
@@ -8,20 +8,21 @@ use std::{
 use kv_core::io::Input;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Time between two readings.
+/// Interval between samples of the thread's CPU time.
 const PERIOD: Duration = Duration::from_secs(1);
-/// So many readings span a minute.
+/// Number of CPU time samples to keep, which together span one minute.
 const READINGS_MAX: usize = 61;
 
-/// The CPU time of the loop's thread over the last minute.
+/// Tracks the CPU time used by the event loop thread over the last minute.
 #[derive(Default)]
 pub(super) struct BusyMeter {
-    /// The oldest first.
+    /// Samples of the thread's cumulative CPU time, each with the instant it was taken, oldest first.
     readings: VecDeque<(Instant, Duration)>,
 }
 
 impl BusyMeter {
-    /// Called on the loop's thread at each tick. Returns an input for the core once a second.
+    /// Samples the CPU time once per second, and returns the utilization as an input for the core. Must be called on
+    /// the event loop thread at every tick.
     pub(super) fn tick(&mut self) -> Option<Input> {
         let now = Instant::now();
         if self.readings.back().is_some_and(|(last, _)| now - *last < PERIOD) {
@@ -40,7 +41,8 @@ impl BusyMeter {
         Some(Input::CpuUsage { thousandths: (share * 1_000.0) as u32 })
     }
 
-    /// The share in the last minute; 0 in the first minute, in which the thread also starts the node.
+    /// Returns the CPU utilization over the last minute. Returns 0 during the first minute, when the thread is also
+    /// busy starting the node.
     pub(super) fn share_of_minute(&self) -> f64 {
         self.share_since(0).filter(|_| self.readings.len() == READINGS_MAX).unwrap_or(0.0)
     }

@@ -1,17 +1,18 @@
-//! Tells the core how the map should describe this node: its addresses, zone and weight.
+//! Reports to the core how the shard map should describe this node: its addresses, zone and weight.
 
 use kv_core::{io::Input, shard_map::NodeDescription, types::Incarnation};
 use kv_proto::v1;
 
 use crate::{admin::membership, config::Config};
 
-/// The node as it is configured, and what the core has heard of that.
+/// This node's configured addresses, zone and weight, and the description that was last reported to the core.
 pub(crate) struct OwnDescription {
-    /// With an empty zone the node keeps the one that the map has.
+    /// The node's description according to its configuration. If the zone is empty, the node keeps the zone recorded in
+    /// the shard map.
     configured: NodeDescription,
-    /// Whether it also keeps the weight that the map has.
+    /// Whether the node keeps the weight recorded in the shard map instead of the configured one.
     keeps_weight: bool,
-    /// The description that the core has got last.
+    /// The description that was most recently reported to the core.
     last_reported: Option<NodeDescription>,
 }
 
@@ -20,13 +21,13 @@ impl OwnDescription {
         Self { configured, keeps_weight: config.weight == 1 && !config.sets_weight, last_reported: None }
     }
 
-    /// The request with which this node would join a cluster.
+    /// Builds the request with which this node would join a cluster.
     pub(crate) fn join_request(&self) -> v1::JoinRequest {
         membership::join_request(&self.configured)
     }
 
-    /// The input for the core if a new map changes the description. Settings that are left out follow the map, which may
-    /// have been an old one at the start.
+    /// Recomputes the node's description from its entry in a new shard map, and returns an input for the core if it
+    /// changed. Settings that are not configured follow the map, which may have been outdated at startup.
     pub(super) fn update(&mut self, recorded: &NodeDescription, incarnation: Incarnation) -> Option<Input> {
         let configured = &self.configured;
         let own = NodeDescription {

@@ -1,5 +1,5 @@
-//! Tells a node that is far away on purpose from one that has become slow. Neither leads, but only the latter needs a
-//! person.
+//! Distinguishes a node that was deliberately placed far away from one that has become slow. Neither leads any shards,
+//! but only the latter needs an operator's attention.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,14 +12,14 @@ use kv_core::{
 
 use crate::shared::peering::contacts::PeerContacts;
 
-/// Whether the node counts as slow only because of the zone that its operator has put it in.
+/// Checks whether the node is considered slow only because the operator placed it in a distant zone.
 pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContacts) -> bool {
     let zone = node.map().zone_of(node.id());
     if status.slow != Some(SlowReason::Delay) || zone.is_empty() {
         return false;
     }
 
-    // The operator wants the leaders elsewhere anyway.
+    // The operator has configured the leaders to be in another zone anyway.
     let settings = node.cluster_settings();
     if settings.of_cluster().get(Setting::LeaderZone).is_some_and(|leading| leading != zone_hash(zone)) {
         return true;
@@ -30,8 +30,8 @@ pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContac
     explains_round_trips(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
 }
 
-/// Whether the distances to the peers in other zones explain all round trips. A distance is a peer's quickest answer
-/// ever: a busy machine or a failing link was quicker once.
+/// Checks whether the network distance to peers in other zones accounts for all current round-trip times. A peer's
+/// distance is its fastest response ever, since a busy machine or a failing link would have been faster at some point.
 fn explains_round_trips(
     distances: &BTreeMap<NodeId, Duration>,
     round_trips: &[(NodeId, u64)],

@@ -1,7 +1,7 @@
-//! Recognizes the elections that replace a failed leader.
+//! Detects failovers: elections that replace a failed leader.
 //!
-//! Before such an election, a follower gives its leader up within that leader's term. In a hand-over the term rises
-//! first, so hand-overs do not count.
+//! Before such an election, a follower loses its leader while still in that leader's term. In a leadership transfer,
+//! the term increases first, so transfers are not counted.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +12,21 @@ use kv_core::{
 
 use crate::telemetry::vitals::disruptions::Cause;
 
-/// The leader that a replica has followed last.
+/// The leader that a replica most recently followed.
 struct LastLeader {
     leader: NodeId,
     term: Term,
-    /// Set once the replica has given it up.
+    /// Why the replica lost this leader, or `None` while it is still following it.
     loss: Option<Cause>,
 }
 
-/// The leaders that this node's replicas follow.
+/// Tracks the leader that each of this node's replicas follows, in order to detect failovers.
 #[derive(Default)]
 pub(super) struct FailoverTracker(BTreeMap<ShardId, LastLeader>);
 
 impl FailoverTracker {
-    /// Takes a notice of the core. If it ends the election after a failure, returns the cause with its text.
+    /// Processes a notice from the core. If the notice completes an election caused by a leader failure, returns the
+    /// cause and a description.
     pub(super) fn record(&mut self, notice: &Notice, is_connected: impl Fn(NodeId) -> bool) -> Option<(Cause, String)> {
         match *notice {
             Notice::Role { shard, term, leader: None, .. } => {
@@ -58,7 +59,8 @@ impl FailoverTracker {
 mod tests {
     use super::*;
 
-    /// The elections that a follower counts if it knows these leaders in these terms. Node 2 is disconnected.
+    /// Returns the descriptions of the failovers detected for a follower that observes the given `(term, leader)`
+    /// sequence. Node 2 is treated as disconnected.
     fn counted(roles: &[(u64, Option<u64>)]) -> Vec<String> {
         let mut elections = FailoverTracker::default();
         let mut texts = Vec::new();

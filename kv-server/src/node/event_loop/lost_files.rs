@@ -1,4 +1,4 @@
-//! Keeps a node that [lacks data files](crate::disk::FileGuard) from acknowledging writes.
+//! Prevents a node with [missing data files](crate::disk::FileGuard) from acknowledging writes.
 
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
@@ -7,16 +7,18 @@ use kv_core::{
 
 use crate::disk::FileGuard;
 
-/// By then the node has usually repaired the loss, or handed its leaderships over.
+/// Retry delay suggested for writes that are rejected because of missing files, in milliseconds. By then, the node has
+/// usually restored the files or transferred its leaderships.
 const RETRY_MS: u64 = 200;
 
-/// Refuses a new write.
+/// Rejects a new write while the node has missing data files.
 pub(super) fn admit(operation: &Operation, guard: &FileGuard) -> Result<(), Error> {
     let writes = matches!(operation, Operation::Write { .. } | Operation::Transact(_));
     if writes && guard.has_missing_files() { Err(refusal()) } else { Ok(()) }
 }
 
-/// Withholds the success of a write that was under way at the discovery. A retry in its session gets the outcome.
+/// Replaces the success response of a write with an unknown-outcome error if data files went missing while the write
+/// was in flight. A retry in the same session gets the actual outcome.
 pub(super) fn acknowledge(answer: Answer, guard: &FileGuard) -> Result<Answer, Error> {
     use Answer::{Accepted, Counted, Durable, Transacted, Written};
     let promises = matches!(answer, Written { .. } | Accepted { .. } | Counted { .. } | Transacted(_) | Durable);

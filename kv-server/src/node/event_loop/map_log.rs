@@ -1,4 +1,5 @@
-//! Logs how members, shards and settings change, from the difference to those before. So each node's log has all of it.
+//! Logs changes to members, shards and settings by comparing each new version with the previous one, so that every
+//! node's log contains all changes.
 
 use kv_core::{
     cluster_settings::ClusterSettings,
@@ -9,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::admin::settings;
 
-/// Logs the changes of the cluster's settings, and passes them on.
+/// Logs and publishes the cluster settings if their version changed.
 pub(super) fn publish_settings(now: &ClusterSettings, map: &ShardMap, published: &watch::Sender<ClusterSettings>) {
     if published.borrow().version() != now.version() {
         let changes = settings::changes(&published.borrow(), now, map).join("; ");
@@ -18,7 +19,8 @@ pub(super) fn publish_settings(now: &ClusterSettings, map: &ShardMap, published:
     }
 }
 
-/// Logs the changes that a new map brings to node `own`. `before` is `None` at its start.
+/// Logs the differences between the previous shard map and a new one. `own` is this node's id, and `before` is `None`
+/// at startup.
 pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardMap) {
     let has_new_zone = |node: &&NodeDescription| {
         before.and_then(|before| before.node(node.node)).is_none_or(|known| known.zone != node.zone)
@@ -71,7 +73,7 @@ fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription)
             tracing::info!(%node, ?zone, ?zone_before, weight, weight_before, "a node's zone or weight changed");
         }
     }
-    // The map of the founding has no addresses for clients.
+    // The initial shard map has no client addresses.
     let has_moved = (&before.peer_address, &before.client_address) != (peer_address, client_address);
     if has_moved && !before.client_address.is_empty() {
         tracing::info!(%node, ?peer_address, ?client_address, "a node has new addresses");
@@ -93,8 +95,8 @@ fn log_member_state(node: NodeId, before: Standing, now: Standing) {
     }
 }
 
-/// Whether two different zones are most likely meant as one. Accents may be characters of their own, so a letter with one
-/// counts as any other.
+/// Checks whether two different zone names are probably meant to be the same zone, differing only in case, punctuation
+/// or Unicode normalization. If only one name uses combining accents, all accented letters are treated as equal.
 fn are_alike(one: &str, other: &str) -> bool {
     let is_accent = |letter: char| ('\u{300}'..='\u{36f}').contains(&letter);
     let has_accents = one.contains(is_accent) != other.contains(is_accent);

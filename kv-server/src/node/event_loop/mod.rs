@@ -1,11 +1,12 @@
-//! The event loop of a node. It passes everything that has happened to the core as one turn, and carries out the
-//! returned effects.
+//! A node's event loop. It passes all pending events to the core as one turn, and executes the outputs that the core
+//! returns.
 //!
-//! The output of a turn is sent together: one envelope to a peer, one block to the log, one message to a client's
-//! stream. The event loop leaves the disk to the threads for the log, for checkpoints, and for reads that miss.
+//! The outputs of a turn are batched: one envelope per peer, one WAL block, and one message per client stream. The
+//! event loop leaves disk I/O to the WAL thread, the checkpoint thread and the reader threads, which handle cache
+//! misses.
 //!
-//! A turn takes a limited part of the waiting events, and applies a limited part of the committed entries: after a long
-//! absence there may be hundreds of MiB of them. Between two turns the loop handles ticks and connections.
+//! A turn takes only a limited number of pending events and applies only a limited number of committed entries, since a
+//! node can have hundreds of MiB to apply after a long absence. Between turns, the loop handles ticks and connections.
 
 mod answers;
 mod busy;
@@ -62,40 +63,41 @@ use crate::{
     telemetry::status::Report,
 };
 
-/// Parts that the event loop is built from.
+/// The components from which the event loop is constructed.
 pub(crate) struct EventLoopParts {
     pub(crate) shared: Arc<Shared>,
     pub(crate) entry: ClusterEntry,
-    /// Creates the node once it belongs to a cluster.
+    /// The callback that creates the core's node once it belongs to a cluster.
     pub(crate) open: Option<OpenNode>,
     pub(crate) batches: mpsc::Sender<LogBatch>,
     pub(crate) jobs: JobSender,
     pub(crate) index: KeyIndex,
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
-    /// The inputs that tell the node which room to keep on its disk.
+    /// Initial inputs that tell the core how much disk headroom to reserve.
     pub(crate) headroom_inputs: Vec<Input>,
 }
 
-/// A longer turn is logged, since it delays everything else, heartbeats included.
+/// Event loop turns that take longer than this are logged, since they delay everything else, including heartbeats.
 const SLOW_TURN: Duration = Duration::from_millis(200);
 
-/// A turn with more events is a sign of load. A lone request has at most the answers of two followers in one turn.
+/// Maximum number of events in a turn for the node to count as quiet. A single request causes at most two events per
+/// turn: the responses of two followers.
 const QUIET_EVENTS_MAX: usize = 2;
 
-/// Creates the node from what it knows of its cluster.
+/// A callback that creates the core's node from its cluster membership.
 pub(crate) type OpenNode = Box<dyn FnOnce(Membership) -> Result<OpenedNode, Failure> + Send>;
 
-/// A node before its first turn.
+/// A newly created core node that has not run its first turn yet.
 pub(crate) struct OpenedNode {
     pub(crate) node: Node,
-    /// Its first outputs.
+    /// The outputs produced while creating the node, which the event loop must execute.
     pub(crate) outputs: Vec<Output>,
     pub(crate) id: NodeId,
     pub(crate) cluster: Cluster,
 }
 
-/// The figures that the log's thread and the monitor of free space have reported so far.
+/// The latest disk statistics reported by the WAL thread and the free space monitor.
 #[derive(Default)]
 struct DiskUse {
     free_bytes: Option<u64>,
@@ -118,7 +120,7 @@ impl DiskUse {
     }
 }
 
-/// The event loop.
+/// A node's event loop, which feeds events to the core and executes its outputs.
 pub(crate) struct EventLoop {
     shared: Arc<Shared>,
     peers: Peers,
@@ -137,14 +139,16 @@ pub(crate) struct EventLoop {
     busy: BusyMeter,
     elections: FailoverTracker,
     disk: DiskUse,
-    /// Time at the start of the turn, and later of its outputs. Reading the clock once serves all requests of a turn.
+    /// The cached current time, read at the start of a turn and again before executing its outputs. This avoids a clock
+    /// read per request.
     now: Time,
     inputs: Vec<Input>,
     outputs: Vec<Output>,
 }
 
 impl EventLoop {
-    /// Creates the event loop. Must be called inside its runtime. `node` is there if it has begun before.
+    /// Creates the event loop. Must be called from within its Tokio runtime. `node` is `Some` if the node is already a
+    /// member of a cluster.
     pub(crate) fn new(parts: EventLoopParts, node: Option<OpenedNode>) -> Self {
         let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, headroom_inputs } = parts;
         let peers = Peers::start(&shared);
@@ -183,11 +187,12 @@ impl EventLoop {
         this
     }
 
-    /// Runs until the node ends abruptly.
+    /// Runs the event loop, returning only if the node is stopped abruptly. On a graceful shutdown, the caller drops
+    /// this future instead.
     pub(crate) async fn run(mut self) {
         let shared = Arc::clone(&self.shared);
         let mut ticks = interval(self.tick);
-        // After a stall there is one tick, and not all that were missed.
+        // After a stall, fire a single tick rather than all the missed ones.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut events = Vec::new();
         let mut is_closing = false;
@@ -195,13 +200,13 @@ impl EventLoop {
         let mut abrupt = std::pin::pin!(shared.stop.until_abrupt());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
 
-        // The first turn tells the level of the stored data, with which a node that holds the level greets. So it comes
-        // before any connection's task runs.
+        // The first turn reports the level of the stored data, which a node with an upgrade hold announces in its
+        // handshakes. It must therefore run before any connection's task.
         self.turn(&mut events);
 
         loop {
             tokio::select! {
-                // The order is a priority: a stop and the ticks must get through however full the inbox is.
+                // Poll in priority order: stop requests and ticks must get through no matter how full the inbox is.
                 biased;
                 () = &mut abrupt => return,
                 () = &mut closing, if !is_closing => {
@@ -209,15 +214,15 @@ impl EventLoop {
                     self.responses.end_polls(self.now);
                 }
                 _ = ticks.tick() => {
-                    // If turns last longer than ticks, the loop never sleeps, and only its yield lets other tasks run.
+                    // If turns take longer than a tick, the loop never sleeps, so it must yield to let other tasks run.
                     is_quiet = false;
                     shared.inbox.push(Event::Input(Input::Tick));
                 }
                 () = shared.inbox.wait_for_events() => {}
             }
 
-            // Lets other tasks run first, so that their events belong to the same turn. A yield polls the sockets, which
-            // on a quiet node is a system call in vain: there the other tasks have run while the loop slept.
+            // Let other tasks run first, so that their events join the same turn. Yielding polls the sockets, which is
+            // a wasted system call on a quiet node, where the other tasks already ran while the loop slept.
             if !is_quiet {
                 tokio::task::yield_now().await;
             }
@@ -225,12 +230,12 @@ impl EventLoop {
                 return;
             }
 
-            // After one turn the ticks are checked again, so that no load delays them.
+            // Run only one turn before checking for ticks again, so that load can't delay them.
             let is_last = shared.inbox.take(clock::now(), &mut events);
             let event_count = events.len();
             self.turn(&mut events);
 
-            // Work that is left over, in the inbox or in the core, must wake the loop again without a new event.
+            // If work remains in the inbox or in the core, the loop must wake up again even without a new event.
             let has_more = !is_last || self.node.as_ref().is_some_and(Node::has_more);
             if has_more {
                 shared.inbox.notify_remaining();
@@ -239,7 +244,7 @@ impl EventLoop {
         }
     }
 
-    /// Runs one turn: passes the events to the core and carries out its outputs.
+    /// Runs one turn: passes the events to the core and executes its outputs.
     fn turn(&mut self, events: &mut Vec<Event>) {
         let began = Instant::now();
         let count = events.len();
@@ -249,7 +254,7 @@ impl EventLoop {
             self.handle_event(event);
         }
 
-        // After a panic the core's state can't be trusted, so the node ends instead of taking another turn.
+        // After a panic, the core's state can't be trusted, so the node stops instead of running another turn.
         if let Some(node) = &mut self.node {
             let turned = catch_unwind(AssertUnwindSafe(|| {
                 self.shared.faults.in_turn(|| self.shared.stop.is_abrupt());
@@ -314,7 +319,7 @@ impl EventLoop {
         if self.node.is_none() {
             self.responses.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
-            // `end_polls` has ended the earlier ones. A new one would hold up the shutdown again.
+            // `end_polls` already failed the earlier polls. A new one would delay the shutdown again.
             self.responses.answer(pending, Err(stopping()), self.now);
         } else if let Err(error) = lost_files::admit(&request.operation, &self.shared.guard) {
             self.responses.answer(pending, Err(error), self.now);
@@ -328,11 +333,11 @@ impl EventLoop {
             None => {
                 let is_member = self.entry.tick(&self.peers);
                 self.open_node_if_member(is_member);
-                // Without a node there is no leadership to hand over and no request to answer.
+                // Without a core node, there are no leaderships to transfer and no requests to finish.
                 self.shared.lifecycle.set_idle(self.node.is_none());
             }
             Some(node) => {
-                // A node without peers has nobody to hand its leaderships to, so its shutdown does not wait for that.
+                // A node without peers can't transfer its leaderships, so its shutdown does not wait for that.
                 let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_undecided());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
                 self.inputs.extend(self.busy.tick());
@@ -347,7 +352,7 @@ impl EventLoop {
         }
     }
 
-    /// Creates the node once it belongs to a cluster.
+    /// Creates and starts the core's node if `is_member` is set and the node doesn't exist yet.
     fn open_node_if_member(&mut self, is_member: bool) {
         if !is_member {
             return;
@@ -372,8 +377,8 @@ impl EventLoop {
                 "the cluster was recovered by `kv-server recover`, and this node continues from the recovered state"
             );
         }
-        // The id is set before the map is published, because a further member of the host needs it once it sees the
-        // map.
+        // Set the cluster id before publishing the shard map, because the host's additional members need it as soon as
+        // they see the map.
         self.shared.identity.set_cluster(cluster);
         self.apply_map(node.map().clone());
         self.shared.lifecycle.set_unready(Some("loading the replicas' state".to_owned()));
@@ -383,14 +388,14 @@ impl EventLoop {
 
         self.inputs.append(&mut self.headroom_inputs);
         self.inputs.push(Input::MemoryBudget { bytes: self.shared.memory.budget_bytes });
-        // The free space was reported before the node existed.
+        // Replay the free disk space, which was reported before the node existed.
         if let Some(bytes) = self.disk.free_bytes {
             self.inputs.push(Input::DiskFree { bytes });
         }
         self.perform();
     }
 
-    /// Follows a new map: connects to its nodes, and tells it to clients.
+    /// Applies a new shard map: connects to the nodes in it, logs the changes, and pushes it to clients.
     fn apply_map(&mut self, map: ShardMap) {
         self.peers.apply_map(&map);
         let own = self.shared.identity.node();
@@ -409,7 +414,7 @@ impl EventLoop {
         }
     }
 
-    /// Carries out the outputs of a turn, in their order.
+    /// Executes the outputs of a turn in order.
     fn perform(&mut self) {
         self.now = clock::now();
         let mut outputs = std::mem::take(&mut self.outputs);
@@ -456,12 +461,13 @@ impl EventLoop {
             }
         }
 
-        // The emptied vector goes back, so that the next turn reuses its memory.
+        // Put the drained vector back, so that the next turn reuses its allocation.
         self.outputs = outputs;
         self.responses.send();
     }
 
-    /// Ends the node for good.
+    /// Stops the node permanently because its disk is missing writes that it acknowledged to `leader`. Marks the data
+    /// directory as an outdated copy, so that it can't be started again.
     fn fail_as_stale_copy(&self, leader: NodeId) {
         let node = self.shared.identity.node();
         self.shared.peering.starts.mark_as_copy(node);

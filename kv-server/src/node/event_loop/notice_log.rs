@@ -1,4 +1,4 @@
-//! Logs the notices of the core, and counts some of them.
+//! Logs the core's operator notices, and updates metrics for some of them.
 
 use std::fmt::{self, Display};
 
@@ -9,7 +9,7 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// A list as one log field.
+/// Formats a list of strings as a single comma-separated log field.
 struct DisplayList(Vec<String>);
 
 impl Display for DisplayList {
@@ -18,11 +18,11 @@ impl Display for DisplayList {
     }
 }
 
-/// Logs a notice. Notices about leaders also update the known leaders.
+/// Logs a notice from the core. Notices about leadership also update the node's view of the shard leaders.
 pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering, metrics: &Metrics) {
     match notice {
         Notice::Role { shard, leads, leader, .. } => view.leaders.record_replica_report(*shard, *leads, *leader),
-        // No replica here hears a leader any more, and the last known one may be gone.
+        // This node's replica no longer tracks the shard's leader, so the last known one may be stale.
         Notice::Quarantined { shard, .. } | Notice::ReplicaRemoved { shard, .. } => {
             view.leaders.record_replica_report(*shard, false, None)
         }

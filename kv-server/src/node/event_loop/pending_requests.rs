@@ -1,4 +1,4 @@
-//! Requests that the node has taken and not answered yet.
+//! Tracks the requests that the node has accepted but not yet responded to.
 
 use kv_core::{
     io::Request,
@@ -8,33 +8,33 @@ use tokio::sync::oneshot;
 
 use crate::{convert::method_of, net::replies::response_stream::ReplyTo, telemetry::metrics::Method};
 
-/// A request that waits for its result.
+/// A request that is waiting for its result from the core.
 pub(crate) struct PendingRequest {
-    /// Where the result goes.
+    /// The destination for the request's result.
     pub(crate) reply_to: ReplyTo,
-    /// The kind of request.
+    /// The request's API method.
     pub(crate) method: Method,
-    /// The shard.
+    /// The shard that the request is addressed to.
     pub(crate) shard: ShardId,
-    /// When it arrived.
+    /// The time at which the request arrived.
     pub(crate) since: Time,
 }
 
 impl PendingRequest {
-    /// The record of a request that has been waiting since `since`.
+    /// Creates the tracking entry for a request that arrived at `since`.
     pub(super) fn new(reply_to: ReplyTo, request: &Request, since: Time) -> Self {
         Self { reply_to, method: method_of(&request.operation), shard: request.shard, since }
     }
 
-    /// Whether the event loop counts the response. A single call is counted where it is handled as a whole, and a
-    /// forwarded operation at the node that forwarded it.
+    /// Returns whether the event loop records the metrics for this request's response. A single call is counted by its
+    /// handler instead, and a forwarded operation by the node that forwarded it.
     pub(crate) fn is_counted_here(&self) -> bool {
         matches!(&self.reply_to, ReplyTo::Stream(sender, ..) if !sender.is_from_node())
     }
 }
 
-/// All pending requests. A request id consists of a slot and the number of its uses, counted from 1, so that a
-/// duplicate or late result never reaches another request.
+/// A slab of pending requests. A request id combines a slot index with the slot's use count, which starts at 1, so a
+/// duplicate or late result never reaches a different request.
 #[derive(Default)]
 pub(crate) struct PendingRequests {
     slots: Vec<Slot>,
@@ -48,20 +48,20 @@ struct Slot {
 }
 
 impl PendingRequests {
-    /// Adds a request and assigns its id.
+    /// Adds a pending request and returns its newly assigned id.
     pub(crate) fn add(&mut self, pending: PendingRequest) -> RequestId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             self.slots.len() - 1
         });
         let taken = &mut self.slots[slot];
-        // Numbers with the highest bit are those of the core.
+        // Keep the highest bit clear: request ids with that bit set are reserved for the core.
         taken.uses = taken.uses % (u32::MAX >> 1) + 1;
         taken.pending = Some(pending);
         RequestId(u64::from(taken.uses) << 32 | slot as u64)
     }
 
-    /// Removes a request, to answer it.
+    /// Removes and returns the pending request with the given id, or `None` if there is no such request.
     pub(crate) fn take(&mut self, id: RequestId) -> Option<PendingRequest> {
         let slot = (id.0 & u64::from(u32::MAX)) as usize;
         let taken = self.slots.get_mut(slot).filter(|slot| u64::from(slot.uses) == id.0 >> 32)?;
@@ -70,10 +70,12 @@ impl PendingRequests {
         Some(pending)
     }
 
-    /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
+    /// Takes the reply destinations of all long polls, so that they can be completed early. The core's later results
+    /// for them are discarded.
     pub(crate) fn take_polls(&mut self) -> Vec<PendingRequest> {
         let waiting = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
-        // The slot stays taken, because the core will still answer the request. That answer goes into a closed channel.
+        // Keep the slot occupied, because the core will still respond to the request. That response goes to a closed
+        // channel.
         let take = |pending: &mut PendingRequest| {
             let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
             PendingRequest { reply_to, ..*pending }
@@ -81,7 +83,7 @@ impl PendingRequests {
         waiting.filter(|pending| pending.method.is_poll()).map(take).collect()
     }
 
-    /// Number of pending requests.
+    /// Returns the number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }

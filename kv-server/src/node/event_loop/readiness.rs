@@ -1,4 +1,4 @@
-//! Decides at each tick whether the node takes traffic.
+//! Decides on each tick whether the node is ready to receive traffic.
 
 use kv_core::{
     io::Input,
@@ -9,33 +9,35 @@ use kv_core::{
 
 use crate::shared::Shared;
 
-/// For so long a new node waits for the addresses of the others. Some of them may never tell theirs.
+/// How long a starting node delays readiness while it waits for the other nodes' client addresses, in microseconds. The
+/// wait is bounded because some nodes may never report theirs.
 const ADDRESSES_MICROS: u64 = 10_000_000;
-/// The readiness of a node that is ready is checked every so many ticks. One that is not ready is checked at every
-/// tick.
+/// Number of ticks between readiness checks while the node is ready. A node that is not ready is checked on every tick.
 const CHECK_INTERVAL_TICKS: u32 = 10;
 
-/// Decides whether a node is ready.
+/// Decides whether a node is ready to receive traffic.
 ///
-/// A node becomes ready when all its replicas serve and have caught up. It stays ready as long as any replica serves.
-/// Otherwise a load balancer would remove a node for each election or lagging replica, and would soon have none left.
+/// A node becomes ready once all its replicas are serving and have caught up. It then stays ready as long as any
+/// replica is serving. Otherwise, a load balancer would remove a node on every election or lagging replica, and would
+/// soon have no nodes left.
 pub(super) struct Readiness {
     has_been_ready: bool,
-    /// When the node began as a member.
+    /// The time at which the node started as a cluster member.
     began: Time,
-    /// Ticks for which the node has been ready.
+    /// Number of consecutive ticks for which the node has been ready.
     ticks_ready: u32,
-    /// Whether the core was told to leave the leaderships to others.
+    /// Whether the core was instructed to decline leadership.
     declines_leadership: bool,
 }
 
 impl Readiness {
-    /// A node that begins as a member now.
+    /// Creates the readiness state for a node that starts as a cluster member at `now`.
     pub(super) fn new(now: Time) -> Self {
         Self { has_been_ready: false, began: now, ticks_ready: 0, declines_leadership: false }
     }
 
-    /// Publishes whether the node is ready. Returns an input for the core if it should no longer lead, or may again.
+    /// Updates and publishes the node's readiness. Returns an input for the core if the node must start or may stop
+    /// declining leadership.
     pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
@@ -46,21 +48,21 @@ impl Readiness {
         let awaits_others = now.micros_since(self.began) < ADDRESSES_MICROS;
         let shards = voting_shards(node);
 
-        // Until the replaced member is removed, its shards lack a replica. Readiness would let a rolling restart go on
-        // to the next node.
+        // Until the replaced member is removed, its shards are missing a replica. Reporting ready would let a rolling
+        // restart proceed to the next node.
         let replaces_unasked = shared.identity.has_peer_list || shared.host.first().is_some();
         let unready = match predecessor(node).filter(|_| replaces_unasked && !self.has_been_ready) {
             Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
             None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
         };
-        // Peers that took this node for the member that it replaces have shown that its address is right.
+        // If peers connected to this node expecting the member that it replaces, its address is known to be correct.
         let is_address_confirmed =
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
         let uncalled =
             no_inbound_peer_reason(shared, node, &shards, unready.is_some()).filter(|_| !is_address_confirmed);
 
-        // Clients refuse a bad certificate, and a node that lacks files refuses their writes. So the core hands its
-        // leaderships to nodes that serve them.
+        // Clients reject an invalid certificate, and a node with missing files rejects their writes. In both cases, the
+        // core transfers its leaderships to nodes that can serve them.
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.invalid_reason());
         let ineligible = shared.guard.unrepaired().or(uncertified);
         let declined_leadership = std::mem::replace(&mut self.declines_leadership, ineligible.is_some());
@@ -68,7 +70,8 @@ impl Readiness {
         (declined_leadership != self.declines_leadership).then_some(Input::DeclineLeadership(self.declines_leadership))
     }
 
-    /// Why the node is not ready; `None` if it is. `lagging` is a shard whose replica here has not caught up.
+    /// Returns why the node is not ready, or `None` if it is. `lagging` is a shard whose local replica has not caught
+    /// up, if any.
     fn check(&mut self, shards: &[ShardStatus], lagging: Option<ShardId>, has_addresses: bool) -> Option<String> {
         if self.has_been_ready && shards.iter().any(|shard| problem(shard).is_none()) {
             return None;
@@ -84,7 +87,8 @@ impl Readiness {
     }
 }
 
-/// The member that had this node's address, until it is removed. A rolling restart must not go on before that.
+/// Returns the member that previously had this node's address, if it is still being removed. A rolling restart must not
+/// proceed until the removal finishes.
 fn predecessor(node: &Node) -> Option<NodeId> {
     let map = node.map();
     let own = map.nodes.iter().find(|known| known.node == node.id())?;
@@ -92,7 +96,7 @@ fn predecessor(node: &Node) -> Option<NodeId> {
     earlier.map(|known| known.node).find(|old| map.members.standing(*old) == Standing::Leaving)
 }
 
-/// Why a replica does not serve.
+/// Returns why a replica is not serving requests, or `None` if it is.
 fn problem(shard: &ShardStatus) -> Option<&'static str> {
     if shard.quarantined {
         Some("is out of service")
@@ -107,8 +111,8 @@ fn problem(shard: &ShardStatus) -> Option<&'static str> {
     }
 }
 
-/// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are
-/// being filled, or are about to go.
+/// Checks whether the shard map lists a voting replica of `shard` on this node. Readiness ignores other replicas,
+/// because they are still being filled or are about to be removed.
 fn is_voter(node: &Node, shard: ShardId) -> bool {
     let rows = &node.map().shards;
     let index = rows.binary_search_by_key(&shard, |row| row.shard);
@@ -125,8 +129,9 @@ fn lagging_shard(node: &Node) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| is_voter(node, *shard))
 }
 
-/// Why a node to which no peer has connected is not ready. Without replicas nothing else would show it. With them, it is the
-/// cause of what else is missing if the peers are up.
+/// Returns a not-ready reason if no peer has ever connected to this node and that matters. On a node without replicas,
+/// nothing else would reveal the problem. On a node with replicas that can reach its peers, it is the root cause of the
+/// node not being ready.
 fn no_inbound_peer_reason(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
         node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))
@@ -136,7 +141,7 @@ fn no_inbound_peer_reason(shared: &Shared, node: &Node, shards: &[ShardStatus], 
     (matters && !shared.peering.contacts.had_inbound_peer()).then(|| shared.view.no_inbound_peer_message())
 }
 
-/// Whether clients find this node on the map, and all others if those are awaited.
+/// Checks whether the shard map has a client address for this node and, if `awaits_others` is set, for all other nodes.
 fn is_on_map(node: &Node, awaits_others: bool) -> bool {
     let mut nodes = node.map().nodes.iter().filter(|known| awaits_others || known.node == node.id());
     nodes.all(|known| !known.client_address.is_empty())

@@ -1,4 +1,4 @@
-//! Notes requests that took too long.
+//! Records and logs slow requests.
 
 use kv_core::types::Time;
 use kv_proto::v1;
@@ -9,12 +9,12 @@ use crate::{
     telemetry::{metrics::Method, vitals::Vitals},
 };
 
-/// Requests that take longer go into the vitals.
+/// Requests that take at least this many microseconds are recorded as slow in the node's statistics (vitals).
 const SLOW_MICROS: u64 = 100_000;
-/// Those that take longer still are logged too.
+/// Requests that take at least this many microseconds are also logged as a warning.
 const LOGGED_MICROS: u64 = 1_000_000;
 
-/// Notes and logs slow requests, at most one a second.
+/// Records and logs slow requests, at most one per second.
 #[derive(Default)]
 pub(crate) struct SlowRequests {
     log_limit: LogRateLimit,
@@ -22,10 +22,10 @@ pub(crate) struct SlowRequests {
 }
 
 impl SlowRequests {
-    /// Called when a request is answered.
+    /// Records a completed request if it was slow. Called for every response.
     pub(crate) fn record(&self, pending: &PendingRequest, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
-        // Waiting for durability, for a cut or for changes is expected to take long.
+        // Waiting for durability, a snapshot cut or changes is expected to be slow.
         if took < SLOW_MICROS
             || matches!(pending.method, Method::WaitDurable | Method::Snapshot)
             || pending.method.is_poll()
@@ -39,7 +39,7 @@ impl SlowRequests {
         if let Some(unnamed) = logged {
             tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
         }
-        // A request that is logged goes into the vitals in any case, so that the two agree.
+        // Always record a logged request in the statistics too, so that the two are consistent.
         if self.vitals_limit.check().or(logged).is_some() {
             let seconds = clock::seconds();
             let method = what.to_owned();

@@ -1,11 +1,13 @@
-//! Logs the snapshots that this node sends, so that an operator can tell why a move takes long.
+//! Logs the Raft snapshots that this node sends, so that an operator can see why a replica move is taking a long time.
 
 use kv_core::{message::PeerMessage, types::NodeId};
 
-/// Logs a message to a peer if it offers a snapshot, begins its base, or ends its stream.
+/// Logs an outgoing peer message if it offers a Raft snapshot, starts sending the snapshot's base file, or ends the
+/// transfer.
 pub(super) fn log_snapshot(to: NodeId, message: &PeerMessage) {
     match message {
-        // A leader repeats its offer with each heartbeat while the receiver loads the last one.
+        // Log at debug level, since a leader repeats its offer with every heartbeat while the receiver loads the
+        // previous snapshot.
         PeerMessage::SnapshotOffer { shard, manifest, .. } => {
             let base = manifest.files.first().map(|file| file.name.as_str());
             let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();

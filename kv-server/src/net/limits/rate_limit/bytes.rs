@@ -1,15 +1,15 @@
-//! Slows down connections that send bytes without completing messages.
+//! Throttles connections that send bytes without completing messages.
 //!
-//! Bytes of complete messages are useful, and are read as fast as they arrive. Other bytes cost work and memory in
-//! vain: the received part of an incomplete message, and bytes that belong to no message, such as the rest of one that
-//! was refused for its length. A connection *owes* these. All connections of a port that owe more than their credit
-//! share [`BYTES_PER_SECOND`]: their socket buffers fill up, and the senders have to wait.
+//! The bytes of complete messages are useful, and are read as fast as they arrive. Other bytes waste work and memory:
+//! the received part of an incomplete message, and bytes that belong to no message, such as the rest of a message that
+//! was rejected as too large. These bytes are a connection's *debt*. All connections on a port whose debt exceeds their
+//! credit share a read rate of [`BYTES_PER_SECOND`], so their socket buffers fill up and the senders block.
 //!
-//! Incomplete messages are no problem while there is room, since parallel calls with large values start and end
-//! together. Once all connections' requests take more than half of the memory limit, credit is
-//! scarce: little for a new connection, more for one that has sent complete messages.
+//! Incomplete messages are harmless while memory is available, since concurrent calls with large values start and
+//! finish together. Once the requests of all connections use more than half of the memory limit, credit is reduced. A
+//! new connection then gets little credit, and one that has sent complete messages gets more.
 //!
-//! *Not limited here*: the memory that is held in the end (see `memory.rs`), and frames without data (see `frames.rs`).
+//! *Not limited here*: the total memory that is held (see `memory.rs`), and frames without data (see `frames.rs`).
 
 use std::time::Duration;
 
@@ -18,24 +18,29 @@ use tokio::time::Instant;
 
 use crate::net::{http2::CONNECTION_WINDOW_BYTES, limits::connection_state::ConnectionState};
 
-/// Rate that all connections without credit share on a port. It costs less than a tenth of a core.
+/// Read rate shared by all connections of a port that have exceeded their credit, in bytes per second. Reading at this
+/// rate uses less than a tenth of a core.
 const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
-/// Debt that is forgiven at most to a connection that is not slowed down, so that small amounts don't add up over time.
+/// Maximum bytes of debt forgiven per second for a connection that is not throttled, so that small amounts of wasted
+/// bytes don't accumulate over time.
 const FORGIVEN_PER_SECOND: u64 = 256 * 1024;
-/// Credit for bytes that belong to no message. It equals the window of a connection, since that many bytes may be
-/// waiting to be read.
+/// A connection's credit for received bytes that belong to no message. This equals the connection's flow-control
+/// window, since that many bytes may be waiting to be read.
 const UNATTRIBUTED_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
-/// Requests that take more than this fraction of the memory limit make credit scarce.
+/// A port is under memory pressure, which reduces each connection's credit, when requests use more than its memory
+/// limit divided by this number.
 const PRESSURE_DIVISOR: usize = 2;
-/// Credit of a new connection when credit is scarce.
+/// The number of bytes of incomplete messages that a new connection may send unthrottled under memory pressure.
 const CREDIT_BYTES: u64 = 256 * 1024;
-/// Most that complete messages add to it: the longest message that a peer sends.
+/// Maximum extra credit that a connection can earn by sending complete messages. This equals the size of the largest
+/// peer message.
 const EARNED_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
-/// Pause of a connection without credit. It is long enough to avoid a wakeup for every packet, and short enough to
-/// notice when there is room again.
+/// How long to pause reading from a connection that has exceeded its credit. This is long enough to avoid a wakeup for
+/// every packet, and short enough to notice when memory becomes available.
 const THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
-/// Bytes that a connection has sent, and how many of them are forgiven.
+/// Throttles a connection that sends too many bytes that don't complete a message. Tracks the bytes received and how
+/// many wasted ones were forgiven.
 #[derive(Debug)]
 pub(crate) struct ByteLimiter {
     data_bytes: u64,
@@ -44,21 +49,21 @@ pub(crate) struct ByteLimiter {
     is_throttled: bool,
 }
 
-/// Totals of a connection's messages, and the state of its port.
+/// A snapshot of a connection's message totals and its port's load, used for throttling decisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traffic {
-    /// Bytes of complete messages.
+    /// Total size of the complete messages received on the connection, in bytes.
     pub(crate) whole_bytes: u64,
-    /// Received bytes of incomplete messages.
+    /// Bytes received so far for the connection's incomplete messages.
     pub(crate) held_bytes: u64,
-    /// Whether requests on all connections leave little room.
+    /// Whether requests across all connections use more than half of the port's memory limit.
     pub(crate) is_under_pressure: bool,
-    /// Connections of the port that are slowed down.
+    /// Number of connections on the port that are currently throttled.
     pub(crate) throttled: u64,
 }
 
 impl Traffic {
-    /// Reads the current values.
+    /// Captures the current traffic figures of a connection and its port.
     pub(crate) fn of(connection: &ConnectionState) -> Self {
         let is_under_pressure =
             connection.port_memory().request_bytes() > connection.port_memory().bytes_max() / PRESSURE_DIVISOR;
@@ -80,22 +85,23 @@ impl Traffic {
 }
 
 impl ByteLimiter {
-    /// A connection that has sent nothing yet.
+    /// Creates a limiter for a connection that has not sent anything yet.
     pub(crate) fn new(now: Instant) -> Self {
         Self { data_bytes: 0, forgiven_bytes: 0, since: now, is_throttled: false }
     }
 
-    /// Counts data that is being read.
+    /// Records `bytes` of data read from the connection.
     pub(crate) fn add_data(&mut self, bytes: usize) {
         self.data_bytes += bytes as u64;
     }
 
-    /// Whether the connection owes no more than its credit.
+    /// Checks whether the connection's debt of wasted bytes is within its credit.
     pub(crate) fn is_within_credit(&self, traffic: &Traffic) -> bool {
         self.data_bytes.saturating_sub(traffic.whole_bytes + self.forgiven_bytes) <= traffic.credit_bytes()
     }
 
-    /// How long to pause reading, if the connection owes more than its credit.
+    /// Forgives debt for the elapsed time. Returns how long to pause reading if the connection's debt still exceeds its
+    /// credit.
     pub(crate) fn throttle_delay(&mut self, now: Instant, traffic: &Traffic) -> Option<Duration> {
         let useless = self.data_bytes.saturating_sub(traffic.whole_bytes);
         self.forgiven_bytes = self.forgiven_bytes.min(useless);
@@ -104,7 +110,7 @@ impl ByteLimiter {
         let rate = if self.is_throttled { shared } else { shared.min(FORGIVEN_PER_SECOND) };
         let micros = u64::try_from(now.duration_since(self.since).as_micros()).unwrap_or(u64::MAX);
         self.since = now;
-        // Never more than the debt, so that nothing can be saved up.
+        // Never forgive more than the debt, so that a connection can't accumulate credit.
         let forgiven = micros.saturating_mul(rate) / 1_000_000;
         self.forgiven_bytes = self.forgiven_bytes.saturating_add(forgiven).min(useless);
         self.is_throttled = useless - self.forgiven_bytes > credit;
@@ -118,15 +124,15 @@ mod tests {
 
     const MIB: u64 = 1024 * 1024;
     const PIECE: usize = 16 * 1024;
-    /// With this many, each connection gets 512 KiB a second.
+    /// Number of throttled connections assumed by the tests. Each then gets 512 KiB per second.
     const THROTTLED: u64 = 128;
 
     fn of(whole_bytes: u64, held_bytes: u64, is_under_pressure: bool) -> Traffic {
         Traffic { whole_bytes, held_bytes, is_under_pressure, throttled: THROTTLED }
     }
 
-    /// Sends this many bytes in pieces, each as soon as it may be read, and returns the seconds that it took. Either
-    /// all or none of the bytes are held.
+    /// Simulates sending `bytes` bytes in chunks as fast as the limiter allows, and returns the elapsed seconds. If
+    /// `is_held` is set, the bytes belong to an incomplete message, and otherwise to no message.
     fn send(byte_limit: &mut ByteLimiter, now: &mut Instant, bytes: u64, traffic: &Traffic, is_held: bool) -> f64 {
         let began = *now;
         for piece in 1..=bytes / PIECE as u64 {
@@ -171,7 +177,7 @@ mod tests {
         assert_eq!(send(&mut byte_limit, &mut now, 256 * MIB, &of(0, 0, false), true), 0.0);
         let took = send(&mut ByteLimiter::new(now), &mut now, 10 * MIB, &of(0, 0, true), true);
         assert!((19.0..20.0).contains(&took), "{took} s");
-        // Debt from times of plenty is not collected at once, but nothing more is lent.
+        // Debt built up without memory pressure doesn't have to be repaid immediately, but no further credit is given.
         let took = send(&mut byte_limit, &mut now, 2 * MIB, &of(0, 0, true), true);
         assert!(took > 400.0, "{took} s");
     }
@@ -182,7 +188,7 @@ mod tests {
         let mut byte_limit = ByteLimiter::new(now);
         let took = send(&mut byte_limit, &mut now, 46 * MIB, &of(0, 0, false), false);
         assert!((59.0..61.0).contains(&took), "{took} s");
-        // After a long silence a connection has its full credit again, and not more.
+        // After a long idle period, a connection has its full credit again, but no more than that.
         now += Duration::from_secs(1_000_000);
         let took = send(&mut byte_limit, &mut now, 46 * MIB, &of(0, 0, false), false);
         assert!((57.0..61.0).contains(&took), "{took} s");

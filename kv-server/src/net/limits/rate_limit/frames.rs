@@ -1,9 +1,8 @@
-//! Slows down HTTP/2 connections that send many frames without effect.
+//! Throttles HTTP/2 connections that send many frames that do no useful work.
 //!
-//! A ping, a settings frame, a reset or an empty data frame costs the sender next to nothing, but costs work on the
-//! event loop. None of them is an error, so the connection is not closed. It is paused instead: its socket buffer fills
-//! up, and the sender has to wait. Useful traffic earns allowance for such frames: calls, data, and bytes sent to the
-//! client.
+//! A ping, a settings frame, a reset or an empty data frame costs the sender almost nothing, but takes time on the
+//! event loop. None of them is an error, so the connection is paused rather than closed: its socket buffer fills up,
+//! and the sender blocks. Useful traffic (calls, data, and bytes sent to the client) earns allowance for such frames.
 //!
 //! *Not limited here*: calls (see `inbox.rs`), and many connections that each stay within their allowance (see
 //! `port.rs`).
@@ -12,55 +11,58 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Length of the preface, with which a client's connection begins.
+/// Length of the HTTP/2 client connection preface, in bytes.
 const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
-/// Frame types.
+/// The HTTP/2 frame type of a DATA frame. The other frame types follow.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 
-/// Frames without effect that a connection may send at once, and per second after that. Beyond it reading is slowed
-/// down.
+/// Maximum burst of control or empty frames that a connection may send. Beyond that, its reads are throttled to
+/// `FRAMES_PER_SECOND`.
 const FRAMES_BURST: i64 = 2_000;
 const FRAMES_PER_SECOND: i64 = 500;
-/// Allowance that a call earns: for its reset, and for the windows that the client grants for the response.
+/// Frame allowance earned by each call, to cover its reset and the client's window updates for the response.
 const FRAMES_PER_CALL: i64 = 4;
-/// Bytes of data, in either direction, that earn one frame.
+/// Number of data bytes, sent in either direction, that earn allowance for one control frame.
 const BYTES_PER_FRAME: usize = 64;
-/// Shortest pause once the allowance is used up, so that the task does not wake for every frame.
+/// Minimum read pause once a connection's frame allowance is used up, so that its task does not wake up for every
+/// frame.
 const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(50);
 
-/// Frame counter of one connection.
+/// Rate-limits the control and empty frames of one HTTP/2 connection by scanning its incoming frame headers.
 #[derive(Debug)]
 pub(crate) struct FrameLimiter {
-    /// Frames that are left. It is negative if one read contained more than were left.
+    /// Number of control or empty frames that the connection may still send. Negative if one read contained more than
+    /// were allowed.
     allowance: i64,
-    /// When the allowance last grew with time.
+    /// When the allowance was last refilled for elapsed time.
     last_refill: Instant,
-    /// Bytes of the preface or of a payload before the next header.
+    /// Number of preface or payload bytes to skip before the next frame header.
     skip: usize,
     header: [u8; HEADER_BYTES],
     header_bytes: usize,
-    /// Sent bytes that have not earned a whole frame yet.
+    /// Bytes sent to the client that don't yet add up to the allowance for a whole frame.
     sent_bytes: usize,
-    /// Resets that may be read before reading stops.
+    /// Number of RST_STREAM frames that may still be read before scanning stops.
     resets_left: usize,
-    /// Whether a frame has arrived.
+    /// Whether at least one HTTP/2 frame header was received.
     speaks_http2: bool,
 }
 
-/// Result of reading a piece.
+/// The result of scanning a chunk of received bytes for HTTP/2 frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameScan {
-    /// Bytes that were scanned. Fewer than given if reading stopped at the last allowed reset.
+    /// Number of bytes scanned. This is less than the input length if scanning stopped at the last allowed stream
+    /// reset.
     pub(crate) bytes: usize,
-    /// Length of the data frames that begin in them.
+    /// Total payload length of the DATA frames that start in the scanned bytes.
     pub(crate) data_bytes: usize,
 }
 
 impl FrameLimiter {
-    /// A connection that has sent nothing yet.
+    /// Creates a limiter for a connection that has not sent anything yet.
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             allowance: FRAMES_BURST,
@@ -74,27 +76,28 @@ impl FrameLimiter {
         }
     }
 
-    /// Sets how many resets may be read from now on.
+    /// Sets how many more RST_STREAM frames may be read before scanning stops.
     pub(crate) fn allow_resets(&mut self, resets: usize) {
         self.resets_left = resets;
     }
 
-    /// Whether no more resets may be read.
+    /// Returns whether the allowed number of RST_STREAM frames is used up.
     pub(crate) fn is_at_last_reset(&self) -> bool {
         self.resets_left == 0
     }
 
-    /// Whether the connection has sent HTTP/2 frames.
+    /// Returns whether the connection has sent any HTTP/2 frames.
     pub(crate) fn speaks_http2(&self) -> bool {
         self.speaks_http2
     }
 
-    /// Whether the connection has allowance left.
+    /// Returns whether the connection may still send control or empty frames without being throttled.
     pub(crate) fn has_allowance(&self) -> bool {
         self.allowance > 0
     }
 
-    /// Adds the allowance for the time that has passed. Returns how long to pause reading if there is none left.
+    /// Refills the frame allowance for the elapsed time. Returns how long to pause reading if the allowance is still
+    /// used up.
     pub(crate) fn throttle_delay(&mut self, now: Instant) -> Option<Duration> {
         let micros = i64::try_from(now.duration_since(self.last_refill).as_micros()).unwrap_or(i64::MAX);
         let granted = micros.saturating_mul(FRAMES_PER_SECOND) / 1_000_000;
@@ -111,7 +114,8 @@ impl FrameLimiter {
         self.allowance = self.allowance.saturating_add(frames).min(FRAMES_BURST);
     }
 
-    /// Scans bytes that are being read, up to the last allowed reset.
+    /// Scans received bytes for HTTP/2 frames and updates the allowance. Stops after the header of the last allowed
+    /// RST_STREAM frame.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> FrameScan {
         let mut left = bytes;
         let mut data_bytes = 0;
@@ -141,8 +145,8 @@ impl FrameLimiter {
         self.speaks_http2 = true;
         match kind {
             HEADERS => self.earn(FRAMES_PER_CALL),
-            // HTTP/2 itself limits tiny data frames. Honest clients send them too, for one small request after the
-            // other.
+            // The HTTP/2 library already limits tiny data frames. Well-behaved clients also send them, for a sequence
+            // of small requests.
             DATA if self.skip > 0 => self.earn(1 + (self.skip / BYTES_PER_FRAME) as i64),
             _ => self.allowance -= 1,
         }
@@ -151,7 +155,7 @@ impl FrameLimiter {
         }
     }
 
-    /// Counts sent bytes.
+    /// Records bytes sent to the client, which earn frame allowance.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
         if self.sent_bytes >= BYTES_PER_FRAME {
@@ -217,13 +221,13 @@ mod tests {
     #[test]
     fn calls_and_sent_bytes_earn_allowance() {
         let mut frame_limit = after_preface();
-        // A call, its small message, and the windows that a simple client grants after each response.
+        // A call, its small message, and the window updates that a simple client sends after each response.
         let call = [frame(1, 60), frame(0, 20), frame(8, 4), frame(8, 4)].concat();
         for _ in 0..100_000 {
             assert!(frame_limit.has_allowance());
             frame_limit.read(&call);
         }
-        // Responses on one stream, with a window granted for each.
+        // Responses on a single stream, each followed by a window update.
         for _ in 0..100_000 {
             assert!(frame_limit.has_allowance());
             frame_limit.record_sent(BYTES_PER_FRAME);

@@ -1,12 +1,12 @@
-//! Decides when an HTTP/2 connection is read, by its frames (see `frames.rs`) and by its bytes (see `bytes.rs`).
+//! Decides when an HTTP/2 connection may be read, based on its frames (see `frames.rs`) and its bytes (see `bytes.rs`).
 //!
-//! Invariant: input that asks for nothing is read at a limited rate. Frames without data have an allowance for each
-//! connection, and so have bytes that complete no message.
+//! Invariant: input that requests no useful work is read at a limited rate. Each connection has one allowance for
+//! frames without data, and another for bytes that don't complete a message.
 //!
-//! A call that is reset at once costs its sender nothing, and escapes the limit of streams (CVE-2023-44487). But honest
-//! clients send such bursts too: when they cancel parallel calls, or when their deadlines pass during a stall. So resets
-//! are passed on in portions, each after the calls before it were accepted. Connections that never stop resetting share
-//! one rate.
+//! A call that is reset immediately costs the sender nothing and bypasses the concurrent stream limit (CVE-2023-44487).
+//! But well-behaved clients also send bursts of resets, when they cancel concurrent calls or when their deadlines
+//! expire during a stall. Resets are therefore passed on in batches, each after the preceding calls were accepted.
+//! Connections that send resets continuously share one rate limit.
 
 pub(crate) mod bytes;
 pub(crate) mod frames;
@@ -30,32 +30,33 @@ use self::{
 };
 use crate::net::limits::{connection_state::ConnectionState, memory::ThrottleGuard};
 
-/// Resets in a portion.
+/// Number of stream resets passed to HTTP/2 in one batch.
 const RESETS_PER_BATCH: usize = 32;
-/// Portions in a row that are no flood: a few rounds of all calls that a connection may have open.
+/// Maximum number of consecutive reset batches that is not treated as a flood. This allows for resetting all of a
+/// connection's concurrent calls a few times over.
 const BURST_BATCHES_MAX: usize = 128;
-/// Pause between two portions, in which the connection's task accepts the calls.
+/// Pause between two batches of stream resets, during which the connection's task accepts the preceding calls.
 const RESET_BATCH_DELAY: Duration = Duration::from_millis(1);
 
-/// Rate limits of an HTTP/2 connection.
+/// Limits the rate at which an HTTP/2 connection may send control frames, stream resets and incomplete messages.
 pub(crate) struct RateLimiter {
     connection: Arc<ConnectionState>,
     frame_limit: FrameLimiter,
     byte_limit: ByteLimiter,
     pause: Option<Pin<Box<Sleep>>>,
-    /// Present while the connection owes more bytes than its credit, or pauses in a flood of resets.
+    /// Set while the connection's byte debt exceeds its credit, or while it is paused because of a reset flood.
     throttled: Option<ThrottleGuard>,
-    /// Counts pauses.
+    /// Metric that counts the read pauses imposed on connections.
     slowed: IntCounter,
-    /// Portions of resets since the socket was last empty.
+    /// Number of reset batches since the socket was last drained.
     reset_batches: usize,
-    /// Bytes read from the socket that wait for the next portion.
+    /// Bytes that were read from the socket but are held back until the next reset batch.
     buffered: Vec<u8>,
     is_http2: bool,
 }
 
 impl RateLimiter {
-    /// A connection that has sent nothing yet.
+    /// Creates a rate limiter for a connection that has not sent anything yet.
     pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter) -> Self {
         let now = Instant::now();
         let mut frame_limit = FrameLimiter::new(now);
@@ -73,12 +74,13 @@ impl RateLimiter {
         }
     }
 
-    /// Limits only the bytes of a connection that speaks another protocol.
+    /// Disables HTTP/2 frame scanning for a connection that uses another protocol. Only its bytes are limited from now
+    /// on.
     pub(crate) fn leave_http2(&mut self) {
         self.is_http2 = false;
     }
 
-    /// Whether the connection may be read. If not, wakes the task once it may be.
+    /// Returns `Ready` if the connection may be read. Otherwise schedules the task to be woken when the pause is over.
     pub(crate) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             if let Some(pause) = &mut self.pause {
@@ -111,7 +113,7 @@ impl RateLimiter {
         }
     }
 
-    /// Passes on buffered bytes. False if there are none.
+    /// Moves held-back bytes into `into`. Returns `false` if no bytes were moved.
     pub(crate) fn take_buffered(&mut self, into: &mut ReadBuf<'_>) -> bool {
         let fits = self.buffered.len().min(into.remaining());
         into.put_slice(&self.buffered[..fits]);
@@ -119,13 +121,15 @@ impl RateLimiter {
         fits > 0
     }
 
-    /// Everything that had arrived was read, so the calls in it will have been accepted before the next read.
+    /// Records that the socket was drained, and resets the batch counters. All calls read so far will have been
+    /// accepted before the next read.
     pub(crate) fn record_drained(&mut self) {
         self.frame_limit.allow_resets(RESETS_PER_BATCH);
         self.reset_batches = 0;
     }
 
-    /// Checks bytes that were read. Returns how many of them, at least one, may be passed on; the rest is buffered.
+    /// Accounts for bytes read from the socket, and returns how many of them (at least one) may be passed on now. The
+    /// rest is held back in a buffer.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> usize {
         if !self.is_http2 {
             self.byte_limit.add_data(bytes.len());
@@ -148,7 +152,7 @@ impl RateLimiter {
         scanned.bytes
     }
 
-    /// Pauses before the next portion of resets.
+    /// Finishes a batch of stream resets, and pauses reading before the next one.
     fn end_reset_batch(&mut self) {
         self.frame_limit.allow_resets(RESETS_PER_BATCH);
         self.reset_batches += 1;
@@ -163,7 +167,7 @@ impl RateLimiter {
         self.pause = Some(Box::pin(sleep(pause)));
     }
 
-    /// Counts sent bytes.
+    /// Records bytes sent to the client, which earn frame allowance.
     pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.frame_limit.record_sent(bytes);
     }
