@@ -1,16 +1,16 @@
-//! The simulator of kv, and the other tests that need only its core. It needs no runtime and opens no socket.
-//! `tests/README.md` is the guide.
+//! kv's deterministic simulator, and the other tests that only need kv-core. This crate uses no async runtime and opens
+//! no sockets. See `tests/README.md` for a guide.
 //!
-//! A folder imports only those above it:
+//! Each module only imports the modules listed above it:
 //!
-//! | folder | contents |
+//! | module | contents |
 //! |---|---|
-//! | [`disk`] | a simulated disk that tears writes and forgets what was not synced |
+//! | [`disk`] | a simulated disk that tears writes and loses unsynced data |
 //! | [`invariants`] | the properties that must hold in every simulated run |
-//! | [`script`] | runs the golden scripts of `tests/sim/scripts` |
-//! | [`simulator`] | whole clusters with clients and faults, drawn from a seed |
-//! | [`planted`] | plants the bugs of `tests/sim/bugs` in a copy of the sources |
-//! | [`sweep`] | the small and the full size of tests with many cases |
+//! | [`script`] | runs the golden scripts in `tests/sim/scripts` |
+//! | [`simulator`] | whole clusters with clients and faults, generated from a seed |
+//! | [`planted`] | applies the mutants in `tests/sim/bugs` to a copy of the sources |
+//! | [`sweep`] | chooses between the small and the full size of tests with many cases |
 
 pub mod disk;
 pub mod invariants;

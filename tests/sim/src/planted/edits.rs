@@ -1,20 +1,21 @@
-//! Finds the texts of edits in Rust sources, and applies many edits at once.
+//! Applies a batch of find-and-replace edits to Rust sources.
 //!
-//! Texts are compared token by token, so formatting and comments can change without breaking an edit. Only the tokens in
-//! which a text and its replacement differ are replaced, so several bugs can insert into the same condition.
+//! Text is matched token by token, so changes to formatting and comments don't break an edit. Only the tokens that
+//! differ between the search text and its replacement are replaced, so several mutants can insert into the same
+//! condition.
 
 use std::{collections::BTreeMap, ops::Range, path::PathBuf};
 
-/// A text to find, and its replacement.
+/// A find-and-replace edit on Rust source code.
 #[derive(Clone, Debug)]
 pub(super) struct Edit {
-    /// The name for error messages.
+    /// The name of the mutant that this edit belongs to, for error messages.
     pub(super) bug: String,
     pub(super) find: String,
     pub(super) replace: String,
 }
 
-/// A text cut into words and single signs, without white space and line comments.
+/// Source text split into words and single punctuation characters. Whitespace and line comments are skipped.
 struct Tokens<'a> {
     text: &'a str,
     tokens: Vec<&'a str>,
@@ -41,14 +42,15 @@ impl<'a> Tokens<'a> {
         Self { text, tokens, starts }
     }
 
-    /// The bytes of these tokens, with the white space on both sides.
+    /// Returns the byte range that the given tokens cover, including the whitespace on both sides.
     fn span(&self, tokens: &Range<usize>) -> Range<usize> {
         let start = tokens.start.checked_sub(1).map_or(0, |before| self.starts[before] + self.tokens[before].len());
         start..self.starts.get(tokens.end).copied().unwrap_or(self.text.len())
     }
 }
 
-/// The part of an edit that differs, at its place in a file.
+/// A minimal edit at a specific position in a file: the range of tokens that actually changes, and its replacement
+/// text.
 struct Change<'a> {
     bug: &'a str,
     tokens: Range<usize>,
@@ -61,14 +63,16 @@ impl<'a> Change<'a> {
         let front = find.iter().zip(&replace.tokens).take_while(|(old, new)| old == new).count();
         let ends = find[front..].iter().rev().zip(replace.tokens[front..].iter().rev());
         let back = ends.take_while(|(old, new)| old == new).count();
-        // Where the replacement begins or ends, it has no white space of its own to part it from its neighbours.
+        // The replacement has no leading or trailing whitespace of its own, so add some to separate it from the
+        // neighbouring tokens.
         let (before, after) = (if front == 0 { " " } else { "" }, if back == 0 { "\n" } else { "" });
         let text = &edit.replace[replace.span(&(front..replace.tokens.len() - back))];
         Self { bug: &edit.bug, tokens: at + front..at + find.len() - back, text: format!("{before}{text}{after}") }
     }
 }
 
-/// Applies all edits, and returns the files that have changed. The error has a line for each edit that does not fit.
+/// Applies all edits to `sources` and returns the changed files. The error lists every edit that doesn't match exactly
+/// once or that overlaps another edit.
 pub(super) fn apply<'a>(
     sources: &BTreeMap<PathBuf, String>,
     edits: impl Iterator<Item = &'a Edit>,

@@ -1,6 +1,6 @@
-//! Planted bugs, which show that the simulator's checks can fail.
+//! Mutation testing: deliberately planted bugs (mutants) that show that the simulator's checkers can fail.
 //!
-//! The sources that ship have none of them. Each bug is a file `bugs/AREA/NAME.bug` in this package:
+//! The shipped sources contain none of these bugs. Each is defined in a file `bugs/AREA/NAME.bug` in this package:
 //!
 //! ```text
 //! what: a vote leaves before it is synced
@@ -15,15 +15,15 @@
 //!
 //! | key | meaning |
 //! |---|---|
-//! | `what` | the bug in a sentence |
-//! | `search` | the kind of run that finds it: `seeds`, or an option of `sim` such as `changes` |
-//! | `witness` | a seed of that search which fails with the bug; `sim --mutants` writes it, and `.ci/run` plays it |
-//! | `hint` | optional: choices for `sim --set` that make a chain of rare faults frequent |
-//! | `tests` | optional: a filter for this package's tests, of which one must fail with the bug |
+//! | `what` | a one-sentence description of the bug |
+//! | `search` | the kind of run that finds the bug: `seeds`, or an option of `sim` such as `changes` |
+//! | `witness` | a seed of that search that reproduces the bug; `sim --mutants` writes it, and `.ci/run` replays it |
+//! | `hint` | optional: overrides for `sim --set` that make a rare sequence of faults more likely |
+//! | `tests` | optional: a filter for this package's tests, at least one of which must fail with the bug |
 //!
-//! [`plant`] applies the edits of all bugs to one copy of the sources, so one build serves all. `planted!()` is true
-//! while the environment variable [`VARIABLE`] names this bug, and `planted!("other")` while it names another.
-//! Otherwise a replacement must do what the original does.
+//! [`plant`] applies the edits of all bugs to a single copy of the sources, so one build covers them all. `planted!()`
+//! is true if the environment variable [`VARIABLE`] names this bug, and `planted!("other")` is true if it names the bug
+//! `other`. While a bug is disabled, its replacement code must behave like the original.
 
 mod edits;
 
@@ -35,16 +35,17 @@ use std::{
 
 use self::edits::Edit;
 
-/// The environment variable that switches a bug on, in a program built from the copy.
+/// The environment variable that selects which planted bug is enabled in a binary built from the mutated sources.
 pub const VARIABLE: &str = "KV_PLANTED";
 
-/// The folder of the bugs, from the root of the workspace.
+/// The directory of the `.bug` files, relative to the workspace root.
 const BUGS: &str = "tests/sim/bugs";
 
-/// The folders in which an edit's text must occur exactly once. A few bugs are in the simulator's own clients and checks.
+/// The directories that edits are applied to. An edit's search text must occur exactly once across them. The simulator
+/// is included because a few bugs are planted in its own clients and checkers.
 const SOURCE_DIRECTORIES: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
-/// The values of `search`. All but the first are options of `sim`.
+/// The valid values of the `search` key in a `.bug` file. All except the first are command-line options of `sim`.
 pub const SEARCHES: [&str; 14] = [
     "seeds",
     "overload",
@@ -62,22 +63,22 @@ pub const SEARCHES: [&str; 14] = [
     "wakes",
 ];
 
-/// A bug, as its file describes it.
+/// A planted bug (mutant), parsed from its `.bug` file.
 #[derive(Clone, Debug, Default)]
 pub struct Bug {
-    /// The name of its file.
+    /// The bug's name, which is its file name without the `.bug` extension.
     pub name: String,
-    /// The name of its folder.
+    /// The name of the directory that contains the bug's file.
     pub area: String,
-    /// The bug in a sentence.
+    /// A one-sentence description of the bug.
     pub what: String,
-    /// One of [`SEARCHES`].
+    /// The kind of simulator run that finds the bug. One of [`SEARCHES`].
     pub search: String,
-    /// A seed of the search that fails with the bug, and holds without it.
+    /// A reproducing seed: its run fails with the bug enabled and passes without it.
     pub witness: Option<u64>,
-    /// Choices that each run of the search overrides, separated by spaces.
+    /// Space-separated `name=value` plan overrides that apply to every run that searches for the bug.
     pub hint: String,
-    /// A filter for tests, of which one must fail with the bug.
+    /// A test name filter. At least one matching test must fail with the bug enabled.
     pub tests: Option<String>,
     edits: Vec<Edit>,
 }
@@ -115,17 +116,17 @@ impl Bug {
         Ok(bug)
     }
 
-    /// Writes a new witness into the bug's file, in the workspace at `root`.
+    /// Writes a new reproducing seed (witness) to the bug's file in the workspace at `root`.
     ///
     /// # Errors
-    /// If the file can't be read or written.
+    /// Fails if the file can't be read or written.
     pub fn store_witness(&self, root: &Path, seed: u64) -> Result<(), String> {
         let path = root.join(BUGS).join(&self.area).join(format!("{}.bug", self.name));
         fs::write(&path, with_witness(&read(&path)?, seed)).map_err(failed(&path))
     }
 }
 
-/// The text of a bug's file with this witness, which follows the search.
+/// Returns the text of a `.bug` file with its `witness` line set to `seed`. The line is placed after the `search` line.
 fn with_witness(text: &str, seed: u64) -> String {
     let (head, edits) = text.split_at(text.find("--- find\n").unwrap_or(text.len()));
     let mut changed = String::new();
@@ -138,7 +139,7 @@ fn with_witness(text: &str, seed: u64) -> String {
     changed + edits
 }
 
-/// The arguments with which `sim` runs a search, from the seed `first` on.
+/// Returns the command-line arguments that make `sim` run the given search, starting at seed `first`.
 #[must_use]
 pub fn search_arguments(search: &str, hint: &str, first: u64) -> Vec<String> {
     let mut arguments = vec!["--brief".to_owned(), "--shrink-secs=0".to_owned(), format!("--seed={first}")];
@@ -147,10 +148,10 @@ pub fn search_arguments(search: &str, hint: &str, first: u64) -> Vec<String> {
     arguments
 }
 
-/// Reads all bugs of the workspace at `root`, in the order of their areas and names.
+/// Reads all planted bugs in the workspace at `root`, sorted by area and name.
 ///
 /// # Errors
-/// If a file can't be read or is malformed, or two have the same name.
+/// Fails if a file is unreadable or malformed, or if two bugs have the same name.
 pub fn read_all(root: &Path) -> Result<Vec<Bug>, String> {
     let mut bugs: Vec<Bug> = Vec::new();
     for path in files(root, Path::new(BUGS))?.iter().filter(|path| path.extension().is_some_and(|end| end == "bug")) {
@@ -165,10 +166,10 @@ pub fn read_all(root: &Path) -> Result<Vec<Bug>, String> {
     Ok(bugs)
 }
 
-/// The sources that planting changes or adds, by their paths from `root`.
+/// Returns the source files that planting `bugs` changes or adds, keyed by their path relative to `root`.
 ///
 /// # Errors
-/// Names each edit whose text does not occur exactly once, and each pair that overlaps.
+/// The error lists every edit whose search text doesn't occur exactly once, and every pair of overlapping edits.
 pub fn planted_sources(root: &Path, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, String>, String> {
     let mut sources = BTreeMap::new();
     for folder in SOURCE_DIRECTORIES {
@@ -191,11 +192,11 @@ pub fn planted_sources(root: &Path, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, St
     Ok(changed)
 }
 
-/// Makes `copy` a copy of the workspace at `root` with all bugs planted. It leaves files alone that are already right,
-/// so that cargo builds only what has changed.
+/// Copies the workspace at `root` to `copy`, with all `bugs` planted. Files that are already up to date aren't
+/// rewritten, so cargo only rebuilds what changed.
 ///
 /// # Errors
-/// As [`planted_sources`], and if the copy can't be written.
+/// Fails if [`planted_sources`] fails, or if the copy can't be written.
 pub fn plant(root: &Path, bugs: &[Bug], copy: &Path) -> Result<(), String> {
     let mut wanted: BTreeMap<PathBuf, Vec<u8>> =
         planted_sources(root, bugs)?.into_iter().map(|(path, text)| (path, text.into_bytes())).collect();
@@ -221,7 +222,7 @@ pub fn plant(root: &Path, bugs: &[Bug], copy: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// All files below a folder of `root`, sorted, by their paths from `root`; without those of git and cargo.
+/// Lists the files under `folder` recursively, as sorted paths relative to `root`. Skips `.git` and `target`.
 fn files(root: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(root.join(folder)).map_err(failed(&root.join(folder)))? {

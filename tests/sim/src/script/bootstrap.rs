@@ -1,14 +1,15 @@
-//! Scripts about the founding of a cluster, by members that have only an identity file, before there is any consensus.
+//! Golden scripts for cluster bootstrap. At this stage there is no consensus yet, and each member only has an identity
+//! file.
 //!
 //! | command | effect |
 //! |---|---|
-//! | `founders 3` | creates so many members, none of them running |
-//! | `start 1`, `crash 1`, `wipe 1` | starts the process; ends it; ends it and empties its directory |
-//! | `hold disk 1`, `release disk 1` | holds writes back; lets them be synced |
-//! | `cut 1->2`, `heal` | cuts a link, which then loses messages; fixes all links |
-//! | `tick 3` | gives so many ticks to all running members |
-//! | `expect 1 founded`, `unfounded`, `stopped`, `down` | the state of a member |
-//! | `expect one cluster` | all founded members have the same record |
+//! | `founders 3` | creates 3 initial members without starting them |
+//! | `start 1`, `crash 1`, `wipe 1` | starts the process; terminates it; terminates it and empties its data directory |
+//! | `hold disk 1`, `release disk 1` | suspends disk writes; lets them sync |
+//! | `cut 1->2`, `heal` | cuts a link, so that it drops messages; heals all links |
+//! | `tick 3` | delivers 3 ticks to all running members |
+//! | `expect 1 founded`, `unfounded`, `stopped`, `down` | asserts the state of a member |
+//! | `expect one cluster` | asserts that all bootstrapped members have the same bootstrap record |
 //! | `expect saw ...`, `not`, `order` | as in [`super::expect`] |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ use super::{
     format::intern,
 };
 
-/// The members of a future cluster.
+/// A deterministic in-memory set of nodes that run the cluster bootstrap protocol, driven by a golden script.
 #[derive(Debug)]
 pub struct BootstrapCluster {
     members: BTreeMap<NodeId, Member>,
@@ -49,7 +50,7 @@ struct Member {
 }
 
 impl BootstrapCluster {
-    /// So many members with empty directories, none of them running.
+    /// Creates `count` initial members with empty data directories, without starting them.
     #[must_use]
     pub fn new(count: u64) -> Self {
         Self {
@@ -63,10 +64,10 @@ impl BootstrapCluster {
         }
     }
 
-    /// Runs one command.
+    /// Runs one bootstrap script command, already split into words.
     ///
     /// # Errors
-    /// If the command can't be understood.
+    /// Fails if the command is invalid.
     pub fn command(&mut self, words: &[&str]) -> Result<(), String> {
         match *words {
             ["start", node] => self.start(NodeId(parsed(node)?))?,
@@ -127,7 +128,7 @@ impl BootstrapCluster {
         self.run();
     }
 
-    /// Runs until there is only held work, and returns the trace.
+    /// Runs the members until they are idle, apart from writes to held disks. Returns the trace since the last call.
     pub fn settle(&mut self) -> Vec<String> {
         self.run();
         std::mem::take(&mut self.trace)
@@ -231,19 +232,20 @@ impl BootstrapCluster {
         format!("the record of {}", members.join(" "))
     }
 
-    /// Names incarnations in the order in which they first appear: A, B, ...
+    /// Returns a one-letter name for an incarnation id. Letters are assigned in order of first appearance: A, B, and so
+    /// on.
     fn incarnation(&mut self, incarnation: Incarnation) -> String {
         let at = intern(&mut self.incarnations, incarnation);
         char::from(b'A' + u8::try_from(at % 26).expect("below 26")).to_string()
     }
 
-    /// Checks one expectation, without its first word.
+    /// Evaluates an `expect` assertion of a bootstrap script. `line` excludes the leading `expect`.
     ///
     /// # Errors
-    /// If the condition does not hold.
+    /// Fails if the assertion doesn't hold.
     pub fn expect(&self, line: &str, output: &[String]) -> Result<(), String> {
         if let Some(verdict) = check_trace(line, output) {
-            // `one cluster` and `1 founded` are not about the trace.
+            // This was an assertion about the trace. Others, such as `one cluster` and `1 founded`, are handled below.
             return verdict;
         }
         if line == "one cluster" {

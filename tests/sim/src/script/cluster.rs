@@ -1,12 +1,13 @@
-//! The nodes of a script, the links between them, and steps that run until nothing is left to do.
+//! The cluster that a golden script runs on: its nodes, the links between them, and steps that run until the cluster is
+//! idle.
 //!
-//! A step consists of rounds. In each round the messages of the previous one arrive, every node that has inputs takes a
-//! turn, every disk writes and syncs its block, and every checkpoint worker does one step. A link, disk or checkpoint
-//! worker that is held keeps its work until it is released. A cut link loses messages silently. A node that is down
-//! refuses them, and the sender hears of that.
+//! A step consists of rounds. In each round, the previous round's messages are delivered, every node with pending
+//! inputs runs one event loop turn, every disk writes and syncs its WAL block, and every checkpoint worker runs one
+//! step. A link, disk or checkpoint worker can be held, which queues its work until it is released. A cut link drops
+//! messages silently. Messages to a node that is down are rejected, and the sender is notified.
 //!
-//! Unlike [`kv_core::testing::LockStep`], each node has a real log, real checkpoint files and a clock of its own, and can
-//! crash. The golden traces print the order of this file's rounds.
+//! Unlike in [`kv_core::testing::LockStep`], each node has a real WAL, real checkpoint files and its own clock, and can
+//! crash. The golden traces depend on the order of work within a round, as defined in this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,41 +29,41 @@ use super::{
     host::Host,
 };
 
-/// A step that takes more rounds than this is considered endless.
+/// Maximum number of rounds in one script step. A step that needs more is assumed to be an infinite loop.
 const ROUNDS_MAX: usize = 20_000;
 
-/// The first number of the requests that a script does not name.
+/// The start of the id range for background requests, which a script can't refer to as `c1`, `c2` and so on.
 pub const UNNUMBERED: u64 = 1 << 32;
 
-/// The shard that scripts observe.
+/// The shard that golden scripts operate on and trace.
 pub const SHARD: ShardId = ShardId(1);
 
-/// The cluster of a script.
+/// A deterministic in-memory cluster, driven by a golden script.
 pub struct Cluster {
-    /// Its nodes.
+    /// The simulated machines, by node id.
     pub hosts: BTreeMap<NodeId, Host>,
-    /// The format of the trace, and what belongs in it.
+    /// Formats trace lines, and decides which events are traced.
     pub formatter: Formatter,
-    /// The trace since it was taken the last time.
+    /// The trace lines recorded since the trace was last taken.
     pub trace: Vec<String>,
-    /// Requests, with their answers once they have them.
+    /// The response to each submitted request, or `None` while the request is pending.
     pub answers: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
-    /// Cut links, which lose all messages.
+    /// The directed links, as `(from, to)`, that are cut and drop all messages.
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Held links, which keep their messages.
+    /// The directed links, as `(from, to)`, that queue their messages until they are released.
     pub held: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes whose log disk is held.
+    /// The nodes whose WAL writes are suspended.
     pub held_disks: BTreeSet<NodeId>,
-    /// Nodes whose checkpoint worker is held.
+    /// The nodes whose checkpoint worker is suspended.
     pub held_files: BTreeSet<NodeId>,
     in_flight: BTreeMap<(NodeId, NodeId), Vec<PeerMessage>>,
     requests: u64,
-    /// The nodes know of each other that they run this build.
+    /// Whether nodes are notified of their peers' connections and feature levels. Set by `connect_all`.
     are_connected: bool,
 }
 
 impl Cluster {
-    /// Nodes 1 to `count`, none of them running. Node 1 is the preferred leader of shard 1.
+    /// Creates a cluster of nodes 1 to `count` without starting them. Node 1 is the preferred leader of shard 1.
     #[must_use]
     pub fn new(count: u64, shards: u32, settings: &Settings) -> Self {
         let record = record(count, shards);
@@ -85,16 +86,16 @@ impl Cluster {
         }
     }
 
-    /// All nodes, ascending.
+    /// Returns the ids of all nodes in ascending order.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.hosts.keys().copied().collect()
     }
 
-    /// A node.
+    /// Returns the simulated machine of the given node.
     ///
     /// # Panics
-    /// If there is no node with this number.
+    /// Panics if the node doesn't exist.
     pub fn host(&mut self, node: NodeId) -> &mut Host {
         self.hosts.get_mut(&node).unwrap_or_else(|| panic!("there is no node {node}"))
     }
@@ -102,7 +103,7 @@ impl Cluster {
     /// Starts a node's process.
     ///
     /// # Errors
-    /// If it refuses to start.
+    /// Fails if the node refuses to start.
     pub fn start(&mut self, node: NodeId) -> Result<(), String> {
         let started = self.host(node).start();
         if let Err(error) = &started {
@@ -115,7 +116,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Tells all running nodes that they are connected, and that all run this build.
+    /// Notifies every running node that it is connected to all other running nodes, and that they support the newest
+    /// feature level.
     pub fn connect_all(&mut self) {
         self.are_connected = true;
         let running: Vec<_> = self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(id, _)| *id).collect();
@@ -126,10 +128,10 @@ impl Cluster {
         }
     }
 
-    /// Starts a new machine, which joins the cluster through another node. Gives its id.
+    /// Starts a new machine that joins the cluster through the node `through`. Returns the new node's id.
     ///
     /// # Errors
-    /// If it is not admitted.
+    /// Fails if the cluster doesn't admit the new node.
     pub fn join(&mut self, through: NodeId) -> Result<NodeId, String> {
         let incarnation = Incarnation(1_000 + self.hosts.len() as u128);
         let address = |port: u16| format!("n{}:{port}", self.hosts.len() + 1);
@@ -159,7 +161,7 @@ impl Cluster {
         Ok(node)
     }
 
-    /// Simulates a loss of power on a node.
+    /// Simulates a power failure on a node.
     pub fn crash(&mut self, node: NodeId) {
         let lost = self.host(node).crash();
         self.add_trace(node, "crashes");
@@ -169,11 +171,12 @@ impl Cluster {
         if self.are_connected {
             self.hosts.values_mut().for_each(|host| host.push_input(Input::Contact { peer: node, level: None }));
         }
-        // Messages that the node had sent are still under way. Those to the node are lost.
+        // Messages from the crashed node stay in flight. Messages to it are lost.
         self.in_flight.retain(|(_, to), _| *to != node);
     }
 
-    /// Gives a request to the next turn of a node.
+    /// Queues a request for the node's next event loop turn, with a timeout of `millis` milliseconds. Returns the
+    /// request's id.
     pub fn submit(
         &mut self,
         node: NodeId,
@@ -191,13 +194,14 @@ impl Cluster {
         id
     }
 
-    /// Numbers the next requests from `first`, or continues after the last numbered request.
+    /// Sets the counter for request ids: subsequent ids follow `first`. With `None`, numbering resumes after the
+    /// highest id below `UNNUMBERED`.
     pub fn number_from(&mut self, first: Option<u64>) {
         let numbered = self.answers.keys().map(|id| id.0).filter(|id| *id < UNNUMBERED);
         self.requests = first.unwrap_or_else(|| numbered.max().unwrap_or(0));
     }
 
-    /// Gives these nodes one tick of their clocks, and runs the cluster until nothing is left to do.
+    /// Advances the clocks of the given nodes by one tick, then runs the cluster until it is idle.
     pub fn tick(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             self.host(*node).tick();
@@ -205,10 +209,10 @@ impl Cluster {
         self.settle();
     }
 
-    /// Runs the cluster until there is only held work.
+    /// Runs the cluster until it is idle, apart from work on held links, disks and checkpoint workers.
     ///
     /// # Panics
-    /// If the work does not end.
+    /// Panics if the cluster never becomes idle.
     pub fn settle(&mut self) {
         for _ in 0..ROUNDS_MAX {
             if !self.round() {
@@ -262,7 +266,7 @@ impl Cluster {
         }
     }
 
-    /// Writes and syncs a node's block, if there is one; returns whether there was.
+    /// Writes and syncs the node's pending WAL block, if any. Returns whether there was one.
     pub fn sync(&mut self, node: NodeId) -> bool {
         match self.host(node).sync() {
             Ok(None) => return false,
@@ -276,7 +280,7 @@ impl Cluster {
         true
     }
 
-    /// Lets a node's checkpoint worker do one step, if it has work; returns whether it had.
+    /// Runs one step of the node's checkpoint worker, if it has work. Returns whether it had any.
     pub fn step(&mut self, node: NodeId) -> bool {
         if !self.host(node).process.as_ref().is_some_and(|process| process.is_working) {
             return false;
@@ -297,7 +301,7 @@ impl Cluster {
         self.host(node).process = None;
     }
 
-    /// Drops the messages that a link holds, and returns their number.
+    /// Drops the messages queued on a link, and returns how many there were.
     pub fn drop_held_messages(&mut self, link: (NodeId, NodeId)) -> usize {
         self.in_flight.remove(&link).map_or(0, |messages| messages.len())
     }
@@ -306,7 +310,8 @@ impl Cluster {
         let is_verified = |output: &Output| matches!(output, Output::Notice(Notice::Verified { .. }));
         let (verified, outputs): (Vec<_>, Vec<_>) = outputs.into_iter().partition(is_verified);
         for output in verified {
-            // A state is proven before entries are applied to it, but applied entries are not among the outputs.
+            // Trace verification notices first. A state is verified before entries are applied to it, but applied
+            // entries aren't among the outputs, so the order must be restored here.
             if let Output::Notice(notice) = output {
                 self.notice(node, &notice);
             }
@@ -367,13 +372,14 @@ impl Cluster {
         self.trace.push(format!("n{node} {}", what.as_ref()));
     }
 
-    /// The status of a replica of shard 1, as its node reports it; `None` if the node is down.
+    /// Returns the status of the node's replica of shard 1, or `None` if the node is down.
     #[must_use]
     pub fn status(&self, node: NodeId) -> Option<ShardStatus> {
         self.hosts.get(&node)?.process.as_ref()?.node.shard_status(SHARD)
     }
 
-    /// The applied index of a replica's state, and the state's digest, computed from all records.
+    /// Returns the applied index and the state digest of the node's replica of shard 1. The digest is computed from all
+    /// records.
     #[must_use]
     pub fn state(&self, node: NodeId) -> Option<(LogIndex, Digest)> {
         let process = self.hosts.get(&node)?.process.as_ref()?;
@@ -382,8 +388,8 @@ impl Cluster {
     }
 }
 
-/// Raft sends messages in the order of an internal map. To make the trace stable, messages that are sent together are
-/// sorted by the receiving node.
+/// Sorts each run of consecutive outgoing messages by recipient. This keeps the trace stable, because raft-rs sends
+/// messages in the iteration order of an internal map.
 fn sort_by_receiver(mut outputs: Vec<Output>) -> Vec<Output> {
     let to = |output: &Output| match output {
         Output::Send { to, .. } => Some(*to),
@@ -395,12 +401,13 @@ fn sort_by_receiver(mut outputs: Vec<Output>) -> Vec<Output> {
     outputs
 }
 
-/// The record that founds a script's cluster.
+/// Returns the bootstrap record for a script cluster with `count` nodes and `shards` shards.
 #[must_use]
 pub fn record(count: u64, shards: u32) -> BootstrapRecord {
     let mut record = bootstrap_record(count, shards, 3);
     record.members.iter_mut().for_each(|member| member.peer_address = format!("n{}:7201", member.node));
-    // A node of great weight has many places on the ring, and becomes the preferred leader of the first shard.
+    // A node with a high weight gets many positions on the hash ring, which makes it the preferred leader of the first
+    // shard.
     record.members[0].weight = WEIGHT_MAX;
     record
 }

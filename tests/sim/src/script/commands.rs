@@ -1,43 +1,43 @@
-//! The commands of a script.
+//! The commands available in golden scripts.
 //!
-//! Nodes have their numbers as names. Requests are called `c1`, `c2`, ... in the order of their calls.
+//! Nodes are referred to by number. Requests are named `c1`, `c2`, ... in the order they are issued.
 //!
 //! | command | effect |
 //! |---|---|
-//! | `cluster 3 [shards=1] [setting=value ...]` | starts so many nodes; node 1 is the preferred leader of shard 1 |
-//! | `put 1 a=1 [options]`, `del 1 a [options]` | asks node 1 for a write; `a=x*900` is a value of 900 letters |
-//! | options of writes | `async`, `prev`, `if=absent`, `if=3` (a revision), `session=1/2/1` (session, number, floor) |
-//! | `get 1 a [bounded=100] [stale]` | asks for a read, linearizable by default; ages in ms |
-//! | options of all of these | `epoch=2`, `within=100` (ms until the deadline; 5 s by default) |
+//! | `cluster 3 [shards=1] [setting=value ...]` | starts 3 nodes; node 1 is the preferred leader of shard 1 |
+//! | `put 1 a=1 [options]`, `del 1 a [options]` | sends a write to node 1; `a=x*900` is a value of 900 characters |
+//! | write options | `async`, `prev`, `if=absent`, `if=3` (a revision), `session=1/2/1` (session, sequence number, floor) |
+//! | `get 1 a [bounded=100] [stale]` | sends a read, linearizable by default; the maximum age is in ms |
+//! | read and write options | `epoch=2`, `within=100` (timeout in ms; 5 s by default) |
 //! | `open 1` | opens a session |
-//! | `wait 1 4@2` | asks whether the async write at 4@2 is durable |
-//! | `snapshot 1` | asks node 1, which leads the meta shard, for a snapshot of all keys |
-//! | `get 1 a in=3`, `close 1 3` | reads from the snapshot that request `c3` has opened; closes that snapshot |
-//! | `restore 1` | asks node 1 to close shard 1 for a restore |
-//! | `raise` | connects all nodes, so that the cluster's level is raised to that of this build |
+//! | `wait 1 4@2` | checks whether the async write at index 4, term 2 is durable |
+//! | `snapshot 1` | requests a snapshot of all keys from node 1, which must lead the meta shard |
+//! | `get 1 a in=3`, `close 1 3` | reads from the snapshot opened by request `c3`; closes that snapshot |
+//! | `restore 1` | requests that node 1 close shard 1 for a restore |
+//! | `raise` | connects all nodes, which raises the cluster's level to that of this build |
 //! | `join 1` | starts a new node, which joins through node 1 |
-//! | `plan 1 2,4,5 [shard=1]` | asks node 1, which leads the meta shard, for replicas of shard 1 on nodes 2, 4 and 5 |
-//! | `stand 1 4 draining` | asks node 1 to change the standing of node 4 |
-//! | `transfer 1 2` | asks node 1 to transfer its leadership to node 2 |
-//! | `fill 1 20 900 [session=1]` | makes 20 writes of 900 bytes, one after the other, without a trace |
-//! | `crowd 1 65536` | opens so many sessions, without a trace |
-//! | `urge 1 3` | node 1 tells node 3 to campaign at once, as a leader does that transfers its leadership |
-//! | `tick 20 [1,2]` | gives so many ticks to all nodes, or to these |
-//! | `stall 1 500` | lets 500 ms pass on node 1's clock without a tick |
-//! | `cut 1->2`, `cut 1-2`, `cut 1`; `heal ...` | cuts links, which then lose messages; fixes them, or all without an argument |
-//! | `hold 1->2`, `release 1->2`, `lose 1->2` | holds messages back; delivers them; drops them and keeps holding |
-//! | `hold disk 1`, `release disk 1`, `sync 1` | stops the log's disk; lets it continue; syncs one block |
-//! | `hold files 1`, `release files 1`, `work 1 3` | does the same to the checkpoint worker; lets it do 3 steps |
-//! | `crash 1`, `restart 1` | simulates a loss of power; starts the node from its synced data |
-//! | `image 1`, `rollback 1` | copies the disk; crashes the node, and puts that copy in the disk's place |
-//! | `free 1 1000` | tells node 1 how many bytes of its disk are free |
-//! | `leave 1` | tells node 1 that it is about to be stopped |
-//! | `losetree 1`, `lietree 1` | removes the key index; silently alters or drops one record in it |
-//! | `differ 1` | alters the state in memory, without a log entry |
-//! | `spoil 1 delta` | flips a bit in the last file with such a name |
-//! | `files 1`, `status` | lists the files of shard 1's replica; describes all replicas |
-//! | `heartbeats` | adds heartbeats to the trace from here on |
-//! | `quiet ...` | runs the rest of the line without a trace |
+//! | `plan 1 2,4,5 [shard=1]` | requests that node 1, which must lead the meta shard, place shard 1 on nodes 2, 4 and 5 |
+//! | `stand 1 4 draining` | requests that node 1 change the member state of node 4 |
+//! | `transfer 1 2` | requests a leadership transfer from node 1 to node 2 |
+//! | `fill 1 20 900 [session=1]` | performs 20 sequential writes of 900 bytes, untraced |
+//! | `crowd 1 65536` | opens 65,536 sessions, untraced |
+//! | `urge 1 3` | sends `TimeoutNow` from node 1 to node 3, as in a leadership transfer, so that node 3 campaigns immediately |
+//! | `tick 20 [1,2]` | delivers 20 ticks to all nodes, or to the listed nodes |
+//! | `stall 1 500` | advances node 1's clock by 500 ms without a tick |
+//! | `cut 1->2`, `cut 1-2`, `cut 1`; `heal ...` | cuts links, so that they drop messages; heals the given links, or all links without an argument |
+//! | `hold 1->2`, `release 1->2`, `lose 1->2` | queues the link's messages; delivers them; drops them but keeps queueing |
+//! | `hold disk 1`, `release disk 1`, `sync 1` | suspends WAL writes; resumes them; syncs one block |
+//! | `hold files 1`, `release files 1`, `work 1 3` | suspends the checkpoint worker; resumes it; runs 3 of its steps |
+//! | `crash 1`, `restart 1` | simulates a power failure; starts the node from its synced data |
+//! | `image 1`, `rollback 1` | copies the disk; crashes the node and replaces its disk with that copy |
+//! | `free 1 1000` | reports 1,000 bytes of free disk space to node 1 |
+//! | `leave 1` | notifies node 1 that it is about to be stopped |
+//! | `losetree 1`, `lietree 1` | deletes the key index; silently alters or drops one record in it |
+//! | `differ 1` | alters the in-memory state without a log entry |
+//! | `spoil 1 delta` | flips a bit in the last file whose path contains `delta` |
+//! | `files 1`, `status` | lists the files of node 1's replica of shard 1; prints the status of all replicas |
+//! | `heartbeats` | includes heartbeats in the trace from this point on |
+//! | `quiet ...` | runs the rest of the line untraced |
 //! | `expect ...` | see [`super::expect`] |
 //! | `founders 3`, ... | see [`super::bootstrap`] |
 
@@ -62,13 +62,13 @@ use super::{
     cluster::{Cluster, SHARD, UNNUMBERED},
 };
 
-/// How long a request waits by default, in milliseconds.
+/// Default request timeout, in milliseconds.
 const DEADLINE_MILLIS: u64 = 5_000;
 
-/// The number of sessions that [`open_sessions`] opens in one turn.
+/// Number of sessions that [`open_sessions`] opens per event loop turn.
 const SESSIONS_PER_TURN: u64 = 1_024;
 
-/// A script that is being run.
+/// The interpreter state of a running golden script.
 #[derive(Default)]
 pub struct Script {
     cluster: Option<Cluster>,
@@ -77,16 +77,16 @@ pub struct Script {
 }
 
 impl Script {
-    /// Whether the script had an `expect` so far.
+    /// Returns whether the script has run at least one `expect` line.
     #[must_use]
     pub fn has_expected(&self) -> bool {
         self.has_expected
     }
 
-    /// Runs a line, and appends its trace to that of the block.
+    /// Runs one script line, and appends its trace to `output`, the trace of the current block.
     ///
     /// # Errors
-    /// If the line can't be understood, or an `expect` does not hold.
+    /// Fails if the line is invalid, or if an `expect` assertion fails.
     pub fn line(&mut self, line: &str, output: &mut Vec<String>) -> Result<(), String> {
         let (is_quiet, line) = match line.strip_prefix("quiet ") {
             Some(line) => (true, line),
@@ -131,8 +131,8 @@ impl Script {
     }
 
     fn begin(&mut self, words: &[&str]) -> Result<(), String> {
-        // The traces of the scripts depend on early checkpoints.
-        // A join splits no shard here, so that a trace shows only what its script asks for.
+        // The golden traces depend on early checkpoints. Automatic splits on join are disabled, so that a trace only
+        // shows what its script requests.
         let mut settings = Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() };
         let mut shards = 1;
         for word in &words[2..] {
@@ -171,10 +171,10 @@ fn set(settings: &mut Settings, name: &str, value: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs one command of a cluster's script.
+/// Runs one script command, already split into words, against the cluster.
 ///
 /// # Errors
-/// If it can't be understood.
+/// Fails if the command is invalid.
 pub fn run_command(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let Some(command) = words.first() else { return Ok(()) };
     match *command {
@@ -239,7 +239,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// The snapshot that the request with this number has opened.
+/// Returns the id of the snapshot that was opened by the request whose number is given in `opening`.
 fn snapshot(cluster: &Cluster, opening: &str) -> Result<SnapshotId, String> {
     if let Some(Some(Ok(Answer::Snapshot(answer)))) = cluster.answers.get(&RequestId(parsed(opening)?))
         && let SnapshotAnswer::Table(table) = &**answer
@@ -329,7 +329,7 @@ fn fill(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             other => return Err(format!("write {round} was answered with {other:?}\n{}", cluster.trace.join("\n"))),
         }
 
-        // Time passes, so that work which depends on the clock, such as a mark, happens meanwhile.
+        // Advance time, so that clock-driven work such as proposing a checkpoint mark happens between the writes.
         let nodes = cluster.nodes();
         cluster.tick(&nodes);
     }
@@ -387,7 +387,7 @@ fn run_event(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     match words[0] {
         "stall" => cluster.host(node).wait(number(words, 2)? * 1_000),
         "crash" => cluster.crash(node),
-        // If the node does not start, the trace and its status say so.
+        // Ignore the error: a failed start shows up in the trace and in the node's status.
         "restart" => drop(cluster.start(node)),
         "image" => cluster.host(node).image = Some(cluster.host(node).disk.fork()),
         "rollback" => {
@@ -434,7 +434,7 @@ fn hold(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// Syncs blocks up to the next one that has a record of shard 1.
+/// Syncs the node's WAL blocks up to and including the next block that contains a record of shard 1.
 fn sync_one(cluster: &mut Cluster, node: NodeId) {
     let told = cluster.trace.len();
     while cluster.sync(node) && cluster.trace.len() == told {
@@ -442,7 +442,8 @@ fn sync_one(cluster: &mut Cluster, node: NodeId) {
     }
 }
 
-/// Parses links: `1->2` is one direction, `1-2` both, and `1` all links of a node.
+/// Parses a link specification into directed links: `1->2` is one direction, `1-2` is both directions, and `1` is all
+/// links to and from node 1.
 fn links(nodes: &[NodeId], text: &str) -> Result<Vec<(NodeId, NodeId)>, String> {
     let id = |text: &str| parsed(text).map(NodeId);
     if let Some((from, to)) = text.split_once("->") {
@@ -476,7 +477,7 @@ fn corrupt(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             let mut paths = host.disk.paths();
             paths.retain(|path| path.contains(&directory) && path.contains(kind));
             let path = paths.pop().ok_or_else(|| format!("there is no file like {kind}"))?;
-            // The middle of the file, where there is a record.
+            // Flip a bit in the middle of the file, which lies within a record.
             let bits = host.disk.content(&path).map_or(0, |bytes| bytes.len() as u64 * 4);
             host.disk.flip_bit(&path, bits);
         }
@@ -484,7 +485,7 @@ fn corrupt(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// The directory of shard 1's replica on a node.
+/// Returns the directory of the node's replica of shard 1.
 fn directory(cluster: &Cluster, node: NodeId) -> Result<String, String> {
     let replica = cluster.formatter.replicas.iter().find(|(_, at)| **at == node);
     replica.map(|(replica, _)| format!("files/r{replica}/")).ok_or_else(|| format!("node {node} has no replica"))
@@ -523,7 +524,7 @@ fn key(text: &str) -> Result<Key, String> {
     Key::new(text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Parses a value: `1`, or `x*900` for 900 letters.
+/// Parses a value in a script: either a literal such as `1`, or a repetition such as `x*900` for 900 characters.
 fn value_of(text: &str) -> Result<Value, String> {
     let bytes = match text.split_once('*') {
         Some((letter, count)) => Bytes::from(letter.repeat(parsed::<usize>(count)?)),

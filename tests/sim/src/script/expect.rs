@@ -1,15 +1,16 @@
-//! The expectations of a script, which hold whatever its trace says.
+//! The `expect` assertions of golden scripts. Unlike the recorded trace, they can't be regenerated, so they must always
+//! hold.
 //!
-//! | line | condition |
+//! | line | assertion |
 //! |---|---|
-//! | `expect c1: written` | the answer to the first request begins so; `expect c1 waits`: it has no answer yet |
-//! | `expect 2 role=leader term=3 ...` | node 2's replica has this status; the words are those of [`super::format::Formatter::status`] |
+//! | `expect c1: written` | the response to the first request starts with this text; `expect c1 waits` asserts that there is no response yet |
+//! | `expect 2 role=leader term=3 ...` | node 2's replica has this status; see [`super::format::Formatter::status`] for the fields |
 //! | `expect 2 down` | node 2 is not running |
-//! | `expect leader 2` | node 2 leads, and no other running node leads in that term or a later one |
-//! | `expect no leader` | no running node leads |
-//! | `expect same 1,2,3` | these replicas have applied the same entries, and their states have the same digest |
-//! | `expect saw TEXT`, `expect not TEXT`, `expect 2x TEXT` | the block's trace so far has a line with this text; none; two |
-//! | `expect order A \| B` | there is a line with A, and after it one with B |
+//! | `expect leader 2` | node 2 is the leader, and no other running node is leader in that term or a later one |
+//! | `expect no leader` | no running node is leader |
+//! | `expect same 1,2,3` | these replicas have the same applied index and the same state digest |
+//! | `expect saw TEXT`, `expect not TEXT`, `expect 2x TEXT` | the block's trace so far has at least one line containing the text; no such line; exactly two |
+//! | `expect order A \| B` | a line containing A is followed later by a line containing B |
 
 use kv_core::{
     node::Role,
@@ -18,10 +19,10 @@ use kv_core::{
 
 use super::{cluster::Cluster, commands::parsed, format::answer};
 
-/// Checks one line, without its first word.
+/// Evaluates an `expect` assertion. `line` excludes the leading `expect`, and `output` is the current block's trace.
 ///
 /// # Errors
-/// If the condition does not hold; the message says what does.
+/// Fails if the assertion doesn't hold. The message describes the actual state.
 pub fn check(cluster: &Cluster, line: &str, output: &[String]) -> Result<(), String> {
     if let Some(verdict) = check_trace(line, output) {
         return verdict;
@@ -44,7 +45,8 @@ pub fn check(cluster: &Cluster, line: &str, output: &[String]) -> Result<(), Str
     }
 }
 
-/// Checks a line about the trace; `None` if the line is about something else.
+/// Evaluates an `expect` assertion about the trace in `output`. Returns `None` if `line` is a different kind of
+/// assertion.
 pub(super) fn check_trace(line: &str, output: &[String]) -> Option<Result<(), String>> {
     let (word, text) = line.split_once(' ')?;
     let count = |text: &str| output.iter().filter(|line| line.contains(text)).count();

@@ -1,22 +1,23 @@
-//! The format of a script: blocks of commands, a line `---`, and the trace, with an empty line between two blocks.
+//! The file format of golden scripts. A script is a sequence of blocks separated by blank lines. Each block has
+//! commands, a `---` line, and the trace of those commands.
 
-/// Commands and their trace.
+/// One block of a golden script: a group of commands and the trace they produce.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Block {
-    /// The lines as written, including comments.
+    /// The block's input lines as written, including comments.
     pub lines: Vec<String>,
-    /// The commands, each with the number of its line.
+    /// The block's commands, each with its line number in the script.
     pub commands: Vec<(usize, String)>,
-    /// The trace.
+    /// The block's trace, which follows the `---` line.
     pub output: Vec<String>,
 }
 
 const SEPARATOR: &str = "---";
 
-/// Parses the blocks of a script.
+/// Parses a golden script into blocks.
 ///
 /// # Errors
-/// If the text does not begin with a comment that states the script's property.
+/// Fails unless the first line is a one-sentence comment, which should state the property that the script demonstrates.
 pub fn parse(text: &str) -> Result<Vec<Block>, String> {
     if !text.starts_with("# ") || !text.lines().next().is_some_and(|line| line.ends_with('.')) {
         return Err("the first line says in one sentence what the script shows: # ...".to_owned());
@@ -50,7 +51,7 @@ pub fn parse(text: &str) -> Result<Vec<Block>, String> {
     Ok(blocks)
 }
 
-/// Writes blocks as text.
+/// Formats blocks as the text of a golden script. This is the inverse of `parse`.
 #[must_use]
 pub fn print(blocks: &[Block]) -> String {
     let block = |block: &Block| {

@@ -1,8 +1,8 @@
-//! The format of the trace: short descriptions of what nodes do.
+//! Formats the traces of golden scripts, which briefly describe what each node does.
 //!
-//! `4@2` is the entry at index 4 of term 2, and the token of the writes in it. `n1@2` is node 1 sending a message in
-//! term 2. Numbers that only identify something (rounds of reads, streams, probes) appear as `r1`, `s1`, `p1`, in the
-//! order in which they first occur.
+//! `4@2` is the entry at index 4 in term 2, and also the token of the writes in that entry. `n1@2` is node 1 sending a
+//! message in term 2. Opaque ids of ReadIndex rounds, streams and probes are shown as `r1`, `s1` and `p1`, numbered in
+//! order of first appearance.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +20,19 @@ use kv_core::{
     types::{NodeId, ReplicaId, RequestId, Revision, ShardId, Term, Token, Value},
 };
 
-/// Longer values are shown by their size.
+/// Maximum size in bytes of a value that a trace prints in full. For larger values, only the size is printed.
 const VALUE_BYTES_SHOWN: usize = 12;
 
-/// The knowledge that the descriptions need.
+/// Formats the messages, WAL writes and other events of one shard as trace lines for golden scripts.
 #[derive(Debug, Default)]
 pub struct Formatter {
-    /// The shard that the trace covers.
+    /// The shard whose events are traced.
     pub shard: ShardId,
-    /// The node of each of its replicas.
+    /// The node that hosts each replica of the traced shard.
     pub replicas: BTreeMap<ReplicaId, NodeId>,
-    /// Whether the trace has plain heartbeats too.
+    /// Whether the trace includes Raft heartbeats and their responses.
     pub heartbeats: bool,
-    /// The term and the vote on the disk of each node.
+    /// The term and vote that each node last wrote to its WAL, so that only changes are traced.
     votes: BTreeMap<NodeId, (Term, ReplicaId)>,
     rounds: Vec<LeadershipRound>,
     streams: Vec<u64>,
@@ -40,13 +40,13 @@ pub struct Formatter {
 }
 
 impl Formatter {
-    /// A trace of this shard with these replicas.
+    /// Creates a formatter that traces `shard`, whose replicas are on the given nodes.
     #[must_use]
     pub fn new(shard: ShardId, replicas: BTreeMap<ReplicaId, NodeId>) -> Self {
         Self { shard, replicas, ..Self::default() }
     }
 
-    /// Describes a message; `None` if the trace leaves it out.
+    /// Formats a peer message as a trace line, or returns `None` if the message isn't traced.
     pub fn message(&mut self, from: NodeId, to: NodeId, message: &PeerMessage) -> Option<String> {
         let (term, what) = match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
@@ -147,7 +147,7 @@ impl Formatter {
         name('p', &mut self.probes, probe)
     }
 
-    /// Describes the records of the shard in a block; `None` if there are none.
+    /// Formats the traced shard's records in a WAL batch, or returns `None` if the batch has none.
     pub fn block(&mut self, node: NodeId, batch: &LogBatch) -> Option<String> {
         let mut parts: Vec<String> = Vec::new();
         let mut run: Vec<LogEntry> = Vec::new();
@@ -177,7 +177,7 @@ impl Formatter {
         (!parts.is_empty()).then(|| parts.join(", "))
     }
 
-    /// Describes a job for the checkpoint thread; `None` if the trace leaves it out.
+    /// Formats a checkpoint thread job for the trace, or returns `None` if the job isn't traced.
     #[must_use]
     pub fn job(&self, job: &CheckpointJob) -> Option<String> {
         let is_ours = |replica: &ReplicaId| self.replicas.contains_key(replica);
@@ -199,7 +199,7 @@ impl Formatter {
         }
     }
 
-    /// Describes an event of the checkpoint thread; `None` if the trace leaves it out.
+    /// Formats a checkpoint thread event for the trace, or returns `None` if the event isn't traced.
     #[must_use]
     pub fn event(&self, event: &CheckpointEvent) -> Option<String> {
         match event {
@@ -223,7 +223,7 @@ impl Formatter {
         }
     }
 
-    /// Describes a notice for operators; `None` if it is about another shard.
+    /// Formats an operator notice for the trace. Returns `None` if the notice concerns another shard or isn't traced.
     #[must_use]
     pub fn notice(&self, notice: &Notice) -> Option<String> {
         let ours = |shard: &ShardId| *shard == self.shard;
@@ -257,7 +257,7 @@ impl Formatter {
         })
     }
 
-    /// Describes an applied entry; `None` if it belongs to another shard.
+    /// Formats an applied Raft entry for the trace, or returns `None` if it belongs to another shard.
     #[must_use]
     pub fn applied(&self, applied: &AppliedEntry) -> Option<String> {
         if applied.shard != self.shard {
@@ -277,7 +277,7 @@ impl Formatter {
         ))
     }
 
-    /// The status of a replica, as words by name.
+    /// Formats a replica's status as a map from field name to value, for the `status` and `expect` script commands.
     #[must_use]
     pub fn status(&self, status: &ShardStatus) -> BTreeMap<&'static str, String> {
         let leader = status.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
@@ -304,7 +304,7 @@ impl Formatter {
     }
 }
 
-/// Describes the answer to a request.
+/// Formats the response to a request as a trace line.
 #[must_use]
 pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
     let what = match result {
@@ -401,12 +401,12 @@ fn command(command: &Command) -> String {
     }
 }
 
-/// The name of an enum's variant.
+/// Extracts the name of an enum variant from its `Debug` output.
 fn variant(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect()
 }
 
-/// Describes a change of the group's replicas.
+/// Formats an encoded Raft configuration change for the trace.
 fn change(encoded: &Bytes) -> String {
     let ids = |replicas: &[ReplicaId]| replicas.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
     match ConfigurationChange::decode(encoded.clone()).map(|change| change.step) {
@@ -421,7 +421,8 @@ fn change(encoded: &Bytes) -> String {
     }
 }
 
-/// Describes the entries of a message: up to three with their commands, more by their places.
+/// Formats the Raft entries in a message. Up to three entries are shown with their commands, and more are summarized as
+/// a range.
 fn entries(entries: &[LogEntry]) -> String {
     if entries.len() > 3 {
         return span(entries).unwrap_or_default();
@@ -438,7 +439,7 @@ fn entries(entries: &[LogEntry]) -> String {
     entries.iter().map(entry).collect::<Vec<_>>().join(", ")
 }
 
-/// The places of consecutive entries: the first and the last.
+/// Formats consecutive Raft entries as a range such as `3@2..7@2`. Returns `None` if there are no entries.
 fn span(entries: &[LogEntry]) -> Option<String> {
     let (first, last) = (entries.first()?, entries.last()?);
     let place = |entry: &LogEntry| format!("{}@{}", entry.index, entry.term);
@@ -449,7 +450,7 @@ fn name<T: PartialEq>(letter: char, known: &mut Vec<T>, what: T) -> String {
     format!("{letter}{}", intern(known, what) + 1)
 }
 
-/// The place of an item among the known ones, to which it is added if it is new.
+/// Returns the index of `what` in `known`, appending it first if it isn't there yet.
 pub(super) fn intern<T: PartialEq>(known: &mut Vec<T>, what: T) -> usize {
     known.iter().position(|known| *known == what).unwrap_or_else(|| {
         known.push(what);

@@ -1,7 +1,7 @@
-//! One node of a script's cluster: its disk, its key index, its clock, and the process while it runs.
+//! One node of a script's cluster: its disk, key index, clock and, while it is running, its process.
 //!
-//! Nothing happens by itself. The cluster decides when the node takes a turn, syncs a block, or does a step of the
-//! checkpoint worker. A crash loses all unsynced data.
+//! Nothing runs automatically. The cluster decides when the node runs an event loop turn, syncs a WAL block, or runs a
+//! step of the checkpoint worker. A crash loses all unsynced data.
 
 use kv_core::{
     bootstrap::BootstrapRecord,
@@ -16,78 +16,78 @@ use kv_core::{
 
 use crate::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimLogDisk};
 
-/// The size of a segment of the log, in bytes.
+/// Size of a WAL segment, in bytes.
 const SEGMENT_BYTES: usize = 256 * 1024;
-/// The time that a turn takes, in microseconds.
+/// Simulated duration of one event loop turn, in microseconds.
 const TURN_MICROS: u64 = 1;
 
-/// A machine.
+/// A simulated machine that runs one node of a golden script's cluster.
 pub struct Host {
     id: NodeId,
     record: BootstrapRecord,
     settings: Settings,
-    /// The newest map that the node has stored.
+    /// The latest shard map that the node has stored. It survives restarts.
     pub map: Option<ShardMap>,
     starts: u64,
     micros: u64,
-    /// Its disk.
+    /// The machine's simulated disk, which holds the WAL and the checkpoint files.
     pub disk: SimDisk,
-    /// An earlier image of its disk.
+    /// A copy of the disk saved by the `image` script command, which `rollback` restores.
     pub image: Option<SimDisk>,
-    /// Its key index.
+    /// The node's key index.
     pub store: MemoryStore,
-    /// The process, if it runs.
+    /// The running process, or `None` while the node is down.
     pub process: Option<Process>,
 }
 
-/// A running process.
+/// The in-memory state of a running node, which is lost in a crash.
 pub struct Process {
-    /// The node.
+    /// The kv-core node that this process runs.
     pub node: Node,
-    /// The inputs that wait for the next turn.
+    /// The inputs queued for the node's next event loop turn.
     pub inbox: Vec<Input>,
-    /// The batch that the log's thread is writing.
+    /// The WAL batch that is being written and is not yet synced, if any.
     pub writing: Option<LogBatch>,
-    /// Whether the checkpoint worker has work.
+    /// Whether the checkpoint worker has pending work.
     pub is_working: bool,
     log: Log<SimLogDisk>,
     worker: Worker,
 }
 
 impl Host {
-    /// A machine with an empty disk.
+    /// Creates a machine with an empty disk, without starting its process.
     #[must_use]
     pub fn new(id: NodeId, record: BootstrapRecord, mut settings: Settings) -> Self {
         settings.block_bytes_max = settings.block_bytes_max.min(SEGMENT_BYTES / 2);
-        // The clocks of different nodes are unrelated.
+        // Offset each clock, because the clocks of different nodes are unrelated.
         let micros = id.0 * 1_000_000;
         let disk = SimDisk::new();
         let store = MemoryStore::default();
         Self { id, record, settings, map: None, starts: 0, micros, disk, image: None, store, process: None }
     }
 
-    /// The founding record of its cluster.
+    /// Returns the bootstrap record of the node's cluster.
     #[must_use]
     pub fn record(&self) -> &BootstrapRecord {
         &self.record
     }
 
-    /// Its settings.
+    /// Returns the settings that the node starts with.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// The time on the node's clock.
+    /// Returns the current time on the node's clock.
     #[must_use]
     pub fn now(&self) -> Time {
         Time(self.micros)
     }
 
-    /// Starts the process, and returns the outputs that precede those of its first turn.
+    /// Starts the node's process. Returns the outputs produced during startup, before the first event loop turn.
     ///
     /// # Errors
-    /// If the node refuses to start.
+    /// Fails if the node refuses to start.
     pub fn start(&mut self) -> Result<Vec<Output>, String> {
         self.starts += 1;
         let settings = LogSettings {
@@ -113,7 +113,7 @@ impl Host {
             recovered,
             footers,
             settings: self.settings.clone(),
-            // With these seeds node 2 campaigns first when node 1 is gone, and votes are rarely split.
+            // With these seeds, node 2 campaigns first when node 1 is down, and split votes are rare.
             seed: self.id.0 * 77,
             run: (self.id.0 << 32) + (self.starts << 16),
             now: self.now(),
@@ -130,37 +130,39 @@ impl Host {
         Ok(outputs)
     }
 
-    /// Simulates a loss of power: all unsynced data is lost. Returns the batch that was being written.
+    /// Simulates a power failure, which loses all unsynced data. Returns the WAL batch that was being written, if any.
     pub fn crash(&mut self) -> Option<LogBatch> {
         let process = self.process.take();
         self.disk.crash_keeping(|| false, |_, _| false);
         process.and_then(|process| process.writing)
     }
 
-    /// Alters a replica's state without a log entry; returns false if there is none.
+    /// Corrupts the state of the node's replica of `shard`, bypassing the Raft log. Returns false if there is no state
+    /// to corrupt.
     pub fn diverge_state(&mut self, shard: ShardId) -> bool {
         self.process.as_mut().is_some_and(|process| process.node.corrupt_state(shard, 0))
     }
 
-    /// Gives the next turn an input, if the process runs.
+    /// Queues an input for the node's next event loop turn. Does nothing if the node is down.
     pub fn push_input(&mut self, input: Input) {
         if let Some(process) = &mut self.process {
             process.inbox.push(input);
         }
     }
 
-    /// Advances the clock by a tick.
+    /// Advances the node's clock by one tick, and queues the tick as an input.
     pub fn tick(&mut self) {
         self.micros += self.settings.tick_micros;
         self.push_input(Input::Tick);
     }
 
-    /// Lets time pass without a tick, as in a stall.
+    /// Advances the node's clock without delivering a tick, as if the process had stalled.
     pub fn wait(&mut self, micros: u64) {
         self.micros += micros;
     }
 
-    /// Takes a turn, if there are inputs or remaining work.
+    /// Runs one event loop turn and returns its outputs. Returns `None` if the node is down, or has neither inputs nor
+    /// remaining work.
     pub fn turn(&mut self) -> Option<Vec<Output>> {
         let now = self.micros + TURN_MICROS;
         let process = self.process.as_mut().filter(|process| !process.inbox.is_empty() || process.node.has_more())?;
@@ -170,10 +172,11 @@ impl Host {
         Some(outputs)
     }
 
-    /// Writes and syncs the batch that the log's thread was given, and reports it to the node.
+    /// Writes and syncs the pending WAL batch, and reports the sync to the node. Returns the batch, or `None` if there
+    /// was none.
     ///
     /// # Errors
-    /// If the disk fails: the process must stop.
+    /// Fails on a disk error, after which the caller must stop the process.
     pub fn sync(&mut self) -> Result<Option<LogBatch>, String> {
         let Some(process) = &mut self.process else { return Ok(None) };
         let Some(batch) = process.writing.take() else { return Ok(None) };
@@ -182,10 +185,11 @@ impl Host {
         Ok(Some(batch))
     }
 
-    /// Lets the checkpoint worker do one step, and gives its events to the next turn.
+    /// Runs one step of the checkpoint worker. Queues the resulting events for the node's next event loop turn, and
+    /// also returns them.
     ///
     /// # Errors
-    /// If the disk fails: the process must stop.
+    /// Fails on a disk error, after which the caller must stop the process.
     pub fn step(&mut self) -> Result<Vec<CheckpointEvent>, String> {
         let Some(process) = self.process.as_mut().filter(|process| process.is_working) else { return Ok(Vec::new()) };
         let step = process.worker.step();
@@ -201,7 +205,7 @@ impl Host {
 }
 
 impl Process {
-    /// Gives the checkpoint worker a job.
+    /// Submits a job to the checkpoint worker.
     pub fn submit(&mut self, job: kv_core::checkpoint::job::CheckpointJob) {
         self.worker.submit(job);
         self.is_working = true;

@@ -1,8 +1,8 @@
-//! Golden scripts: each file shows one behaviour of a cluster, and is meant to be read.
+//! Golden scripts: each script demonstrates one behaviour of a cluster, and doubles as documentation.
 //!
-//! A script begins with a sentence that states the property it shows. Blocks follow, each with commands, a line `---`,
-//! and the trace of the cluster. The cluster runs the same code as in production ([`kv_core::node::Node`], its log, its
-//! checkpoint worker) on simulated disks. Nothing in it is random, so that the trace is the same in every run.
+//! A script starts with a sentence that states the property it demonstrates. It is followed by blocks, each with
+//! commands, a `---` line, and the cluster's trace. The cluster runs the production code ([`kv_core::node::Node`], its
+//! WAL and its checkpoint worker) on simulated disks. Nothing is random, so every run produces the same trace.
 //!
 //! ```text
 //! # A write is acknowledged once a majority has synced it.      the property
@@ -14,21 +14,21 @@
 //! n1@2 -> n2 append 3@2 a=1                                     node 1, in term 2, sends index 3 of term 2
 //! ```
 //!
-//! A line is one step. Its commands, separated by `;`, are inputs of the same turn. Then everything runs until there is
-//! only held work ([`commands`] lists all commands). The trace covers only shard 1, and only those heartbeats that
-//! carry a round of reads.
+//! Each line is one step. Its commands, separated by `;`, become inputs to the same event loop turn. The cluster then
+//! runs until only held work remains ([`commands`] lists all commands). The trace covers only shard 1. It shows
+//! ReadIndex rounds, but omits Raft heartbeats unless the script enables them.
 //!
-//! *Regenerating* a script writes its trace anew and proves nothing; the `expect` lines hold in any case. A script
-//! therefore states the consequences of its property in `expect` lines, and a reviewer reads the rest.
+//! *Regenerating* a script overwrites its trace and proves nothing, whereas the `expect` lines must always hold. A
+//! script therefore asserts the consequences of its property in `expect` lines, and a reviewer reads the rest.
 //!
-//! - [`mod@file`]: the format.
-//! - [`host`]: one node with its disk. [`cluster`]: nodes, links, steps.
-//! - [`format`](mod@format): the wording of the trace.
-//! - [`commands`], [`expect`]: the language of scripts.
-//! - [`bootstrap`]: scripts about the founding of a cluster.
+//! - [`mod@file`]: the file format.
+//! - [`host`]: one node and its disk. [`cluster`]: nodes, links and steps.
+//! - [`format`](mod@format): the trace format.
+//! - [`commands`], [`expect`]: the script language.
+//! - [`bootstrap`]: scripts for cluster bootstrap.
 //!
-//! *Left out*: chance. Disks lose only unsynced data, and messages keep their order on a link. The simulator covers the
-//! rest.
+//! *Not covered*: randomness. Disks only lose unsynced data, and each link delivers messages in order. The simulator
+//! covers the rest.
 
 pub mod bootstrap;
 pub mod cluster;
@@ -40,10 +40,11 @@ pub mod host;
 
 use self::commands::Script;
 
-/// Runs a script, and returns its text with the present trace.
+/// Runs a golden script, and returns its text with the recorded trace replaced by the trace of this run.
 ///
 /// # Errors
-/// If a command can't be understood or an `expect` does not hold: the place and the reason, with the trace up to there.
+/// Fails if a command is invalid or an `expect` assertion fails. The error gives the line, the reason and the block's
+/// trace so far. A script without any `expect` line is also rejected.
 pub fn run(text: &str) -> Result<String, String> {
     let mut blocks = file::parse(text)?;
     let mut script = Script::default();

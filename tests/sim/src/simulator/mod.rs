@@ -1,14 +1,14 @@
-//! The simulator: the whole algorithm, with the same code as in production, in simulated time on simulated machines.
+//! The deterministic simulator, which runs the production code on simulated machines in simulated time.
 //!
-//! The core does no IO: a turn of a node is a function from inputs to outputs. A cluster can therefore be a few values
-//! in one process. Log, checkpoint worker and router are those of production too, and only the disks under them are
-//! simulated.
+//! The core does no IO: one turn of a node's event loop is a function from inputs to outputs. A whole cluster can
+//! therefore be a few values in one process. The WAL, the checkpoint worker and the router are also the production
+//! code, and only the disks beneath them are simulated.
 //!
-//! A run has one thread, one queue of events and one seed. A [`world::World`] holds machines (disk, key index, clock,
-//! and while it runs a process of log, checkpoint worker and node), a network, clients that use the real router, and
-//! faults. All random choices are drawn from the seed, so that the same seed gives the same run, byte for byte. The
-//! [`world::observer`] reports all that a node does to the checkers of [`crate::invariants`] when it happens. The history of
-//! the clients is judged at the end.
+//! A run has one thread, one event queue and one seed. A [`world::World`] contains the machines, a network, clients
+//! that use the real router, and faults. Each machine has a disk, a key index, a clock and, while running, a process
+//! with a WAL, a checkpoint worker and a node. All random choices derive from the seed, so the same seed reproduces the
+//! same run byte for byte. The [`world::observer`] reports everything a node does to the checkers in
+//! [`crate::invariants`] as it happens. The client history is checked at the end.
 //!
 //! ```text
 //!   plan ── seed ──▶ world ◀── faults            every choice, drawn before and during the run
@@ -19,23 +19,23 @@
 //!                    observer ──▶ checkers       facts as they happen, the history at the end
 //! ```
 //!
-//! A run has two phases. In the first, faults happen and clients work. In the second, the quiet phase, links are fixed
-//! and all nodes that may run are started (in some runs a minority stays away and comes back later). Within a bounded
-//! time every shard must then have one leader, serve reads of every key, accept a write to it and read it back, and all
-//! replicas must reach the same state.
+//! A run has two phases. In the fault phase, faults are injected while clients run their workload. In the quiet phase,
+//! links are healed and all nodes that are allowed to run are started (in some runs, a minority stays unavailable and
+//! returns later). Within a bounded time, every shard must then have one leader, serve a read of every key, accept a
+//! write to it and read that back, and all replicas must converge to the same state.
 //!
-//! A folder imports only those above it:
+//! Each module only imports the modules listed above it:
 //!
-//! | folder | contents |
+//! | module | contents |
 //! |---|---|
-//! | [`plan`] | the choices of a run: how they are drawn and written down |
-//! | [`report`] | counts, traces, timelines, and the explanation of a failure |
-//! | [`world`] | the loop that takes one event after the other, with machines, clients, faults and the observer |
-//! | [`shrink`] | reduces the plan of a failing run |
-//! | [`scenarios`] | runs that are not drawn from a seed but visit certain places on purpose |
+//! | [`plan`] | the parameters of a run, how they are generated, and their text format |
+//! | [`report`] | counters, traces, timelines and failure explanations |
+//! | [`world`] | the event loop, with machines, clients, faults and the observer |
+//! | [`shrink`] | minimizes the plan of a failing run |
+//! | [`scenarios`] | scripted runs that target specific situations |
 //!
-//! *Left out*: the shell (threads, sockets, gRPC), which has tests of its own; disks that lie about a sync, and losses
-//! of more than a minority, which no design of this kind survives.
+//! *Not covered*: the server's IO layer (threads, sockets, gRPC), which has its own tests; disks that lie about fsync
+//! and the loss of more than a minority, which no design of this kind survives.
 
 pub mod plan;
 pub mod report;
@@ -51,7 +51,7 @@ use self::{
     world::World,
 };
 
-/// Runs a plan to its end, and returns the report and the history of the clients.
+/// Runs a simulation plan to completion, and returns its report and the client history.
 #[must_use]
 pub fn run(plan: Plan, trace: Trace) -> (Report, History) {
     let mut world = World::new(plan, trace);

@@ -1,9 +1,9 @@
-//! Async loss (ours): of the async writes that a leader acknowledged in a term, only a suffix may be lost, and never
-//! more than the bound.
+//! Async loss (specific to kv): of the async writes that a leader acknowledged in a term, only a suffix may be lost,
+//! and that suffix never exceeds the configured bounds.
 //!
-//! The bound holds whenever a write is acknowledged. It limits the number and the bytes of uncommitted commands (1,000
-//! and 1 MiB, unless a run draws smaller values) and the age of the oldest (100 ms). Every lost write was uncommitted
-//! when its leader last acknowledged one, so the loss is within the bound as well.
+//! The bounds must hold whenever a write is acknowledged. They limit the number and total size of uncommitted commands
+//! (1,000 and 1 MiB, unless a run uses smaller values) and the age of the oldest command (100 ms). Every lost write was
+//! uncommitted when its leader last acknowledged a write, so the loss is within the bounds as well.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,14 +12,15 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Bounds, Fact};
 
-/// The async writes that were acknowledged before they were committed, for each shard and term.
+/// Checks that only a bounded suffix of acknowledged async writes is ever lost. Tracks, for each shard and term, the
+/// writes that were acknowledged before they committed.
 #[derive(Debug)]
 pub struct AsyncSuffix {
     bounds: Bounds,
     accepted: BTreeMap<(ShardId, Term), VecDeque<AcceptedWrite>>,
-    /// The lowest index among the lost writes of each shard and term.
+    /// The lowest Raft log index of a lost write, for each shard and term.
     lost: BTreeMap<(ShardId, Term), LogIndex>,
-    /// The last applied index of each shard.
+    /// The highest applied log index of each shard.
     applied: BTreeMap<ShardId, LogIndex>,
 }
 
@@ -31,21 +32,23 @@ struct AcceptedWrite {
 }
 
 impl AsyncSuffix {
-    /// The check with these bounds.
+    /// Creates a checker that enforces the given bounds on uncommitted async writes.
     #[must_use]
     pub fn new(bounds: Bounds) -> Self {
         Self { bounds, accepted: BTreeMap::new(), lost: BTreeMap::new(), applied: BTreeMap::new() }
     }
 
-    /// Checks a fact.
+    /// Checks an observed fact against the guarantees on async write loss.
     ///
     /// # Errors
-    /// If more writes are at risk than the bound allows, or a write is kept that follows a lost one.
+    /// Fails if the acknowledged but uncommitted writes exceed the bounds, or if a write survives although an earlier
+    /// write of the same term was lost.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Violation { property: "async loss", what, at };
         match fact {
             Fact::AcceptedAsync { place, token, bytes, held_micros } => {
-                // The leader read its clock when it made the answer, and may have stood still before the answer left.
+                // Use the time at which the leader created the response. The node may have been paused before the
+                // response was sent.
                 let at = Moment { micros: at.micros - held_micros, ..at };
                 let accepted = AcceptedWrite { index: token.index, bytes: *bytes, at };
                 self.accept(place.shard, token.term, accepted).map_err(violation)
@@ -64,8 +67,8 @@ impl AsyncSuffix {
 
     fn accept(&mut self, shard: ShardId, term: Term, accepted: AcceptedWrite) -> Result<(), String> {
         if self.applied.get(&shard).is_some_and(|applied| accepted.index <= *applied) {
-            // A deposed leader that does not know of it acknowledges a write at an index that is already committed. The
-            // write is lost at once.
+            // A leader that doesn't yet know it was deposed acknowledged a write at an index that is already committed.
+            // That write is lost immediately.
             self.lost.entry((shard, term)).or_insert(accepted.index);
         }
 
@@ -90,8 +93,8 @@ impl AsyncSuffix {
         Ok(())
     }
 
-    /// Handles the first application of an index: a write that was acknowledged there is kept if it has the same term,
-    /// and lost otherwise.
+    /// Resolves the pending async writes when `index` is first applied. A write acknowledged at that index survives if
+    /// its term is `applied_term`, and is lost otherwise.
     fn commit(&mut self, shard: ShardId, index: LogIndex, applied_term: Term) -> Result<(), String> {
         let all_terms = (shard, Term(0))..=(shard, Term(u64::MAX));
         for ((_, term), uncommitted) in self.accepted.range_mut(all_terms) {
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn more_than_the_bound_is_bad() {
-        // 100 of one event each, a millisecond apart, is all that 100 ms allow.
+        // The facts are 1 ms apart, so 101 writes span exactly the 100 ms limit, and one more exceeds it.
         let commands: Vec<_> = (0..=101).map(|i| accepted(2, 2 + i, 1)).collect();
         assert_eq!(verdict(&commands[..101]), Ok(()));
         assert!(verdict(&commands).unwrap_err().what.contains("101000 us"));

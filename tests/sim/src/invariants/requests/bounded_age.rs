@@ -1,10 +1,10 @@
-//! Bounded age (ours): a read that may return old data is no older than it says, and no older than was asked for. The
-//! age in the answer is at most the requested bound, by the clock of the answering node. The state that was read holds
-//! every write of the shard that was acknowledged before the moment to which that age reaches back.
+//! Bounded age (specific to kv): a stale read is no older than the age it reports, and no older than the client
+//! requested. The reported age must not exceed the requested bound, measured on the responding node's clock. The state
+//! that was read must include every write to the shard that was acknowledged longer ago than the reported age.
 //!
-//! The second part is checked in simulated time: the simulator determines when the node's clock, with all its rates and
-//! jumps, showed that moment. A write counts as acknowledged when the leader sends the answer, which is the earliest
-//! moment at which anyone can know of it.
+//! The second condition is checked in simulated time: the simulator determines when the node's clock, with all its rate
+//! changes and jumps, showed the time that the reported age refers to. A write counts as acknowledged when the leader
+//! sends the response, because nobody can know about it earlier.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,19 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::Fact;
 
-/// The acknowledged writes, with the times of their acknowledgement.
+/// Checks that stale reads respect their staleness bounds, using a record of when each write was acknowledged.
 #[derive(Debug, Default)]
 pub struct BoundedAge {
-    /// For each shard: the times at which its highest acknowledged revision grew, with the revision. Both ascend.
+    /// For each shard, a `(time in microseconds, revision)` pair for every increase of its highest acknowledged
+    /// revision. Sorted by both time and revision.
     acknowledged: BTreeMap<ShardId, Vec<(u64, Revision)>>,
 }
 
 impl BoundedAge {
-    /// Checks a fact.
+    /// Checks an observed fact against the staleness guarantees of reads.
     ///
     /// # Errors
-    /// If an answer is older than it may be.
+    /// Fails if a read is older than the client requested, or older than its response reports.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "bounded age", what, at });
         match fact {
@@ -84,7 +85,7 @@ mod tests {
 
     #[test]
     fn old_states_of_an_honest_age_are_good() {
-        // Facts are a millisecond apart.
+        // The facts are 1 ms apart.
         let facts = [
             wrote(5),
             wrote(7),

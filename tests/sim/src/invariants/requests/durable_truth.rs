@@ -1,8 +1,8 @@
-//! `wait_durable` tells the truth (ours): a token that it called durable is applied with the token's term, and one that
-//! it called lost never is.
+//! `wait_durable` is truthful (specific to kv): if it reports a token as durable, the entry at the token's index was
+//! applied with the token's term. If it reports a token as lost, that entry is never applied.
 //!
-//! The end of the run is checked too: each write that was acknowledged with a token has taken effect if and only if its
-//! token is durable, whether or not a client asked.
+//! There is also a check at the end of the run: each write that was acknowledged with a token must have taken effect if
+//! and only if its token is durable, whether or not a client called `wait_durable`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,14 @@ use kv_judge::{
 
 use crate::invariants::facts::{AppliedCommand, Fact};
 
-/// The applied entries, and the tokens that were called lost.
+/// Checks the responses of `wait_durable` against the entries that were actually applied.
 #[derive(Debug, Default)]
 pub struct DurableTruth {
     terms: BTreeMap<(ShardId, LogIndex), Term>,
     highest: BTreeMap<ShardId, Term>,
     lost: BTreeSet<Token>,
-    /// The writes that were run, by their sequence in a session, and puts also by their unique value.
+    /// The shard, session and sequence number of each executed write. Puts are also recorded in `values`, by their
+    /// unique value.
     stamps: BTreeSet<(ShardId, SessionId, Sequence)>,
     values: BTreeSet<Name>,
 }
@@ -31,10 +32,10 @@ pub struct DurableTruth {
 const PROPERTY: &str = "wait_durable";
 
 impl DurableTruth {
-    /// Checks a fact.
+    /// Checks an observed fact for consistency with the responses of `wait_durable`.
     ///
     /// # Errors
-    /// If an answer was false, or proves to be.
+    /// Fails if a response is wrong, or if a token that was reported as lost is applied later.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let what = match fact {
             Fact::Applied { place, entry, commands, .. } => {
@@ -70,14 +71,14 @@ impl DurableTruth {
         self.values.extend(write.value.clone());
     }
 
-    /// Checks the tokens at the end of the run.
+    /// Checks at the end of the run that each async write took effect if and only if its token is durable.
     ///
     /// # Errors
-    /// If a write with a lost token took effect, or one with a durable token did not.
+    /// Fails if a write with a lost token took effect, or a write with a durable token did not.
     pub fn finish(&self, history: &History) -> Result<(), Violation> {
         for operation in history.operations() {
             let Some((at, Answer::Accepted { token })) = &operation.completed else { continue };
-            // A delete without a session has no name by which it could be found.
+            // A delete without a session can't be identified among the applied writes.
             let Some(ran) = self.has_run(operation) else { continue };
             let durable = self.terms.get(&(token.shard, token.index)) == Some(&token.term);
             if ran != durable {
@@ -139,7 +140,7 @@ mod tests {
             said(2, 2, true),
             applied(1, 3, 3, vec![]),
             said(2, 3, false),
-            // Not reached yet, but a later term rules.
+            // Index 9 isn't applied yet, but an entry of a later term is, so the write can no longer commit.
             said(2, 9, false),
         ];
         assert_eq!(verdict(&facts), Ok(()));

@@ -1,8 +1,9 @@
 //! Exactly once (Raft thesis 6.3): every acknowledged write took effect once, and no write takes effect twice.
 //!
-//! The applied entries decide. A revision is given only once. A (session, sequence) that arrives again gets the
-//! revision and the outcome of the first time, not a new one. No value is put at two revisions, since every value is
-//! unique. Shards that were split off from one another count as one: a write may be sent to both.
+//! The applied entries are the source of truth. Each revision is assigned only once. A retry with the same session and
+//! sequence number gets the revision and outcome of the first attempt. Every value is unique, so no value may be put at
+//! two revisions. Shards that descend from the same shard through splits count as one, because a write may be sent to
+//! both the parent and the child.
 
 use std::collections::BTreeMap;
 
@@ -17,20 +18,22 @@ use kv_judge::{
 
 use crate::invariants::facts::{AppliedCommand, AppliedWrite, Fact};
 
-/// The effects of writes, as the first replica applied them.
+/// Checks that every write takes effect exactly once. Records each write's effect as seen on the first replica to apply
+/// it.
 #[derive(Debug, Default)]
 pub struct ExactlyOnce {
     last: BTreeMap<ShardId, LogIndex>,
     outcomes: BTreeMap<(ShardId, SessionId, Sequence), Effect>,
-    /// For each shard that was split off, the shard of the founding that had its arc.
+    /// Maps each shard that was created by a split to its ancestor, the shard that owned its range at bootstrap.
     origins: BTreeMap<ShardId, ShardId>,
-    /// The shard of the founding, and the revision, at which each value was put.
+    /// Where each value was put: the shard's ancestor at bootstrap, and the revision.
     values: BTreeMap<Name, (ShardId, Revision)>,
-    /// The key and the value that got each revision.
+    /// The key and value that were written at each revision of each shard. The value is `None` for a delete.
     revisions: BTreeMap<(ShardId, Revision), (Name, Option<Name>)>,
 }
 
-/// The effect of a write: the revision that it got, or the revision that its condition met.
+/// The result of applying a write: the revision it was assigned or, if its condition failed, the key's current
+/// revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
     Wrote(Revision),
@@ -40,10 +43,10 @@ enum Effect {
 const PROPERTY: &str = "exactly once";
 
 impl ExactlyOnce {
-    /// Checks a fact.
+    /// Checks an observed fact against the exactly-once guarantee for writes.
     ///
     /// # Errors
-    /// If a write takes effect again.
+    /// Fails if a write takes effect twice, or a revision is assigned twice.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         if let Fact::FirstApplied { shard, commands, .. } = fact {
             let split = |command: &Command| match command {
@@ -54,7 +57,7 @@ impl ExactlyOnce {
             self.origins.extend(splits);
         }
         let Fact::Applied { place, entry, commands, .. } = fact else { return Ok(()) };
-        // Each index counts once. Another check compares the replicas.
+        // Process each index only once. Another checker verifies that the replicas agree.
         let last = self.last.entry(place.shard).or_default();
         if entry.index <= *last {
             return Ok(());
@@ -72,7 +75,7 @@ impl ExactlyOnce {
         let effect = match command.outcome {
             CommandOutcome::Written { revision, .. } => Effect::Wrote(revision),
             CommandOutcome::Conflict { current } => Effect::Conflicted(current),
-            // The command did nothing, so earlier effects stand.
+            // The command had no effect, so there is nothing to record or compare.
             _ => return Ok(()),
         };
         let Some(write) = &command.write else { return Ok(()) };
@@ -96,7 +99,7 @@ impl ExactlyOnce {
                 ));
             }
         }
-        // A remembered outcome returns the write's own revision again.
+        // A deduplicated retry returns the original revision, so a revision may recur with the same key and value.
         let named = (write.key.clone(), write.value.clone());
         let first = self.revisions.entry((shard, revision)).or_insert_with(|| named.clone());
         if revision != Revision(0) && *first != named {
@@ -105,10 +108,10 @@ impl ExactlyOnce {
         Ok(())
     }
 
-    /// Checks the acknowledgements at the end of the run: each write was applied as the client was told.
+    /// Checks at the end of the run that each acknowledged write was applied at the revision reported to the client.
     ///
     /// # Errors
-    /// If an acknowledged put was never applied, or with another result.
+    /// Fails if an acknowledged write was never applied, or was applied with a different result.
     pub fn finish(&self, history: &History) -> Result<(), Violation> {
         for operation in history.operations() {
             let (Call::Write { value, .. }, Some((at, Answer::Written { revision, .. }))) =
@@ -119,7 +122,7 @@ impl ExactlyOnce {
             let by_value =
                 value.as_ref().map(|value| self.values.get(value).map(|(_, revision)| Effect::Wrote(*revision)));
             let applied = by_value.or_else(|| self.by_stamp(operation));
-            // A delete without a session has no name by which it could be found.
+            // A delete without a session can't be identified among the applied writes.
             let Some(applied) = applied else { continue };
             if applied != Some(Effect::Wrote(*revision)) {
                 let what = format!("acknowledged at revision {revision}, applied {applied:?}: {operation}");

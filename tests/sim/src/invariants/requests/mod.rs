@@ -1,4 +1,4 @@
-//! Judges that compare the answers to reads and writes with the actions of the nodes.
+//! Checkers that compare the responses to reads and writes with what the nodes actually did.
 
 pub mod acknowledged_present;
 pub mod async_suffix;

@@ -1,8 +1,8 @@
-//! Nothing read ever vanishes (ours): every entry that a read of any kind returned was applied, and later linearizable
-//! reads return it or its successor.
+//! Nothing read ever vanishes (specific to kv): every entry returned by a read, at any consistency level, was applied,
+//! and later linearizable reads return that entry or a newer one.
 //!
-//! A node may only return committed values. An entry that was read must therefore be in the applied log with exactly that
-//! revision, at the moment of the read and not only later.
+//! A node may only return committed values. An entry that was read must therefore already be in the applied log at the
+//! time of the read, with exactly the revision that was returned.
 
 use std::collections::BTreeMap;
 
@@ -17,21 +17,22 @@ use kv_judge::{
 
 use crate::invariants::facts::{AppliedCommand, AppliedWrite, Fact};
 
-/// Every put that was applied, by shard and revision.
+/// Checks that reads only return committed values, and that those values are never rolled back. Records every applied
+/// put by shard and revision.
 #[derive(Debug, Default)]
 pub struct NothingReadVanishes {
     puts: BTreeMap<(ShardId, Revision), (Name, Name)>,
-    /// The shards from which others were split off. These begin with the entries that were put there.
+    /// Maps each split child to its parent shard. A child inherits the entries that were put in the parent.
     split_from: BTreeMap<ShardId, ShardId>,
 }
 
 const PROPERTY: &str = "nothing read vanishes";
 
 impl NothingReadVanishes {
-    /// Checks a fact.
+    /// Records applied puts and splits, and checks that reads only return applied entries.
     ///
     /// # Errors
-    /// If a replica returned an entry that no replica has applied.
+    /// Fails if a replica returned an entry that no replica has applied.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         match fact {
             Fact::Applied { place, commands, .. } => {
@@ -73,10 +74,11 @@ impl NothingReadVanishes {
         }
     }
 
-    /// Checks the answers to clients at the end of the run.
+    /// Checks the entries that clients received, at the end of the run.
     ///
     /// # Errors
-    /// If a client got an entry that was never applied, or one that a later read does not know.
+    /// Fails if a client received an entry that was never applied, or if a later linearizable read returned an older
+    /// state of the key.
     pub fn finish(&self, history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(), Violation> {
         let mut ends: Vec<_> = Vec::new();
         for operation in history.operations() {
@@ -96,7 +98,8 @@ impl NothingReadVanishes {
     }
 }
 
-/// Checks that no linearizable read finds an older entry than was seen before it was called.
+/// Checks that no linearizable read returns an older entry than any client had seen before the read was invoked. `ends`
+/// lists the completion event, key and revision of each observation, sorted by event.
 fn check_later_reads(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
     let mut highest: BTreeMap<&Name, Revision> = BTreeMap::new();
     let mut ends = ends.iter().peekable();
@@ -121,7 +124,7 @@ fn check_later_reads(history: &History, ends: &[(u64, &Name, Revision)]) -> Resu
     Ok(())
 }
 
-/// Whether a delete may have removed a revision before an event.
+/// Checks whether a delete invoked before event number `before` could have removed the given revision of `key`.
 fn may_be_deleted(history: &History, key: &Name, before: u64, revision: Revision) -> bool {
     history.operations().iter().any(|operation| {
         let deletes = matches!(&operation.call, Call::Write { key: its, value: None, .. } if its == key);

@@ -1,14 +1,15 @@
-//! Rights that are taken away stay away (ours). A node that has confirmed a version of the users never decides by an older
-//! one, also after a crash. All nodes decide by the same table at one version. A revoked administrator changes nothing.
+//! Revoked permissions stay revoked (specific to kv). Once a node has confirmed a version of the user table, it never
+//! enforces an older version, even after a crash. All nodes have the same table for a given version. A revoked
+//! administrator can't change anything.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use kv_core::users::Users;
 
-/// The name of the property.
+/// The property name that failure reports use when a node enforces outdated permissions.
 pub const NAME: &str = "no node decides by rights of before";
 
-/// The judge.
+/// Checks that no node enforces an outdated user table, and that all nodes agree on the contents of each version.
 #[derive(Debug, Default)]
 pub struct PermissionChecker {
     tables: BTreeMap<u64, Arc<Users>>,
@@ -16,33 +17,35 @@ pub struct PermissionChecker {
 }
 
 impl PermissionChecker {
-    /// A node has stored this version, and would confirm it.
+    /// Records that a node has stored this version of the user table, and would therefore confirm it.
     pub fn confirmed(&mut self, node: usize, version: u64) {
         let confirmed = self.confirmed.entry(node).or_default();
         *confirmed = version.max(*confirmed);
     }
 
-    /// A node's disk is replaced by an empty one or an older copy. No node can remember through that.
+    /// Resets a node's confirmed version of the user table because its disk was replaced by an empty one or an older
+    /// copy. No node can retain its version across that.
     pub fn disk_replaced(&mut self, node: usize) {
         self.confirmed.remove(&node);
     }
 
-    /// The newest version that a node has confirmed; 0 for none.
+    /// Returns the newest version of the user table that the node has confirmed, or 0 if there is none.
     #[must_use]
     pub fn version_of(&self, node: usize) -> u64 {
         self.confirmed.get(&node).copied().unwrap_or(0)
     }
 
-    /// The newest version by which any node has decided; 0 for none.
+    /// Returns the newest version of the user table that any node has enforced, or 0 if there is none.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.tables.last_key_value().map_or(0, |(version, _)| *version)
     }
 
-    /// A node decides by this table from now on, or by none.
+    /// Records that a node now enforces the given user table, or no table if `users` is `None`.
     ///
     /// # Errors
-    /// If the node has confirmed a newer one, or another node has another table of this version.
+    /// Fails if the node already confirmed a newer version, or if another node has a different table with the same
+    /// version.
     pub fn decides_by(&mut self, node: usize, users: Option<&Arc<Users>>) -> Result<(), String> {
         let version = users.map_or(0, |users| users.version());
         let confirmed = self.version_of(node);
@@ -55,7 +58,8 @@ impl PermissionChecker {
         Ok(())
     }
 
-    /// The cluster goes on from the disks of these nodes. Each of them must get all that any of them has confirmed.
+    /// Records that the cluster was recovered from the disks of the nodes in `left`. Each of these nodes must then
+    /// reach the newest user table version that any of them confirmed.
     pub fn recovered(&mut self, left: &[usize]) {
         let kept = left.iter().map(|node| self.version_of(*node)).max().unwrap_or(0);
         self.tables.retain(|version, _| *version <= kept);

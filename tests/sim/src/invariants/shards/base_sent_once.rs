@@ -1,6 +1,6 @@
-//! A replica that needs several snapshots to catch up is sent a base only with the first.
+//! A replica that needs several Raft snapshots to catch up receives a base file only with the first one.
 //!
-//! This holds while no leader fails and no file is lost or damaged, so only some scenarios demand it.
+//! This only holds if no leader fails and no file is lost or corrupted, so only some scenarios check it.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,26 @@ use kv_core::{
     types::{NodeId, ShardId},
 };
 
-/// The name of the property.
+/// The property name that failure reports use when a replica move sends its base file more than once.
 pub const NAME: &str = "a move sends its base once";
 
-/// The streams that have carried files to each node, by their numbers, and whether each began a base.
+/// Checks that a replica move sends the base file only once. For each shard and receiving node, records the id of every
+/// snapshot stream and whether that stream sent the start of a base file.
 #[derive(Debug, Default)]
 pub struct BaseSentOnce(BTreeMap<(ShardId, NodeId), BTreeMap<u64, bool>>);
 
 impl BaseSentOnce {
-    /// Sees a message that a node sends.
+    /// Records an outgoing peer message if it is a snapshot chunk.
     pub fn observe(&mut self, to: NodeId, message: &PeerMessage) {
         if let PeerMessage::SnapshotChunk { shard, stream, file, offset, .. } = message {
             *self.0.entry((*shard, to)).or_default().entry(*stream).or_default() |= (*file, *offset) == (0, 0);
         }
     }
 
-    /// The number of streams that have carried files of a shard to a node.
+    /// Returns the number of snapshot streams that carried files of `shard` to node `to`.
     ///
     /// # Errors
-    /// If more than one of them began a base.
+    /// Fails if more than one of those streams sent the start of a base file.
     pub fn streams(&self, shard: ShardId, to: NodeId) -> Result<usize, String> {
         let Some(streams) = self.0.get(&(shard, to)) else { return Ok(0) };
         match streams.values().filter(|began_base| **began_base).count() {

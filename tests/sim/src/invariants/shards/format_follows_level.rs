@@ -1,24 +1,27 @@
-//! The format of files follows the level (ours): no checkpoint file has format 2 while the cluster is below level 4,
-//! and an older build never runs on one. Otherwise a node could not go back to the release that it came from.
+//! The file format follows the cluster level (specific to kv): no checkpoint file uses format 2 while the cluster is
+//! below level 4, and an older build never runs on such a file. Otherwise a node could not be downgraded to its
+//! previous release.
 
 use kv_core::level::Level;
 
 use crate::disk::{COMPRESSED_FORMAT, CheckpointFile};
 
-/// The name of the property.
+/// The property name that failure reports use when a checkpoint file's format is too new for the feature level.
 pub const NAME: &str = "the format of files follows the level";
 
-/// Checks the files of a node that runs this build, in a cluster of this level.
+/// Checks that the formats of a node's checkpoint files are allowed by the feature levels of both the cluster and the
+/// node's build.
 ///
 /// # Errors
-/// The first file that should not be there.
+/// Returns a description of the first file whose format is not allowed.
 pub fn check(files: &[CheckpointFile], cluster: Level, build: Level) -> Result<(), String> {
     for CheckpointFile { path, .. } in files.iter().filter(|file| file.format == COMPRESSED_FORMAT) {
         if cluster < Level::COMPRESSION {
             return Err(format!("{path} has format 2 in a cluster of level {cluster}"));
         }
 
-        // A newer build may have gathered files before its log had the level. Nothing reads those without an install.
+        // A newer build may have staged snapshot files before the level reached its log. Staged files are never read
+        // unless they are installed.
         if build < Level::COMPRESSION && !path.contains("/staging-") {
             return Err(format!("{path} has format 2 under a build of level {build}"));
         }

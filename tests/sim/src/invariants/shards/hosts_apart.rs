@@ -1,17 +1,18 @@
-//! No shard loses more than one vote with a host (ours). Each half of a joint configuration counts by itself, and learners
-//! don't count.
+//! No shard loses more than one vote when a host fails (specific to kv). Each half of a joint configuration is checked
+//! separately, and learners are ignored.
 
 use std::collections::BTreeSet;
 
 use kv_core::{configuration::Configuration, types::NodeId};
 
-/// The name of the property.
+/// The property name that failure reports use when two voters of a shard share a host.
 pub const NAME: &str = "a host has one vote of a shard";
 
-/// Checks a committed configuration. `host_of` says where a node really runs, whatever the map says.
+/// Checks that the voters of a committed Raft configuration are on distinct hosts. `host_of` returns the host that a
+/// node actually runs on, regardless of what the shard map says.
 ///
 /// # Errors
-/// If two voters of one half share a host.
+/// Fails if two voters share a host. The two halves of a joint configuration are checked separately.
 pub fn check(configuration: &Configuration, host_of: impl Fn(NodeId) -> NodeId) -> Result<(), String> {
     for half in [&configuration.voters, &configuration.voters_outgoing] {
         let hosts: BTreeSet<_> = half.iter().map(|voter| host_of(configuration.nodes[voter])).collect();

@@ -1,4 +1,5 @@
-//! In quiet, each shard prefers the leader that the settings demand (ours), unless an operator has chosen another.
+//! In the quiet phase, each shard's preferred leader matches the cluster settings (specific to kv), unless an operator
+//! chose a different one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +9,15 @@ use kv_core::{
     types::{NodeId, ShardId},
 };
 
-/// The name of the property.
+/// The property name that failure reports use when leader placement doesn't match the cluster settings.
 pub const NAME: &str = "in quiet, leaders are where the settings put them";
 
-/// Checks the shards that are not `chosen`, and whose nodes all `serve`. All nodes have one weight.
+/// Checks that each shard's preferred leader matches the cluster settings. Skips the shards in `chosen`, whose leader
+/// an operator picked, and shards with a node for which `serves` returns false. Assumes that all nodes have the same
+/// weight.
 ///
 /// # Errors
-/// Describes a shard that should prefer another node.
+/// Returns a description of a shard that should prefer a different node.
 pub fn check(
     map: &ShardMap,
     settings: &ClusterSettings,
@@ -26,7 +29,8 @@ pub fn check(
     let is_in_zone = |node: NodeId| settings.get(Setting::LeaderZone) == Some(zone_hash(map.zone_of(node)));
     let is_judged = |row: &&ShardRow| !chosen.contains(&row.shard) && row.nodes().into_iter().all(&serves);
 
-    // With gathered leaders: the first shard in which each node comes before another.
+    // Used if leaders are gathered on one node: for each pair of nodes, the first shard that prefers the first node
+    // over the second.
     let mut outranks = BTreeMap::new();
     for row in rows.iter().filter(is_judged) {
         let shard = row.shard;

@@ -1,19 +1,20 @@
-//! The map is the state (ours): once nothing moves, each row of the meta shard names the replicas that the shard's own
-//! group has.
+//! The shard map matches the actual state (specific to kv): once all moves have finished, each row in the meta shard
+//! lists the same replicas as that shard's Raft configuration.
 //!
-//! A group alone decides which replicas it has, and the row follows. While replicas move, a row may be behind its group.
+//! Only the Raft group decides which replicas it has, and the row is updated afterwards. During a move, the row may lag
+//! behind.
 
 use kv_core::shard_map::ShardMap;
 
 use crate::invariants::facts::groups::ConfigurationHistory;
 
-/// The name of the property.
+/// The property name that failure reports use when the shard map disagrees with a Raft group's configuration.
 pub const NAME: &str = "map is state";
 
-/// Compares the rows of a map with the groups.
+/// Checks that each row of the shard map lists exactly the voters in that shard's latest Raft configuration.
 ///
 /// # Errors
-/// The first row that differs from its group.
+/// Returns a description of the first row that differs.
 pub fn check(map: &ShardMap, groups: &ConfigurationHistory) -> Result<(), String> {
     for row in &map.shards {
         let Some(group) = groups.newest(row.shard) else {

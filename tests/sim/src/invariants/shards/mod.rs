@@ -1,4 +1,4 @@
-//! Judges of shards: each arc has one owner, and moves and splits come to an end.
+//! Checkers for shard invariants: for example, each range of the ring has one owner, and moves and splits finish.
 
 pub mod base_sent_once;
 pub mod format_follows_level;

@@ -1,7 +1,8 @@
-//! Moves end (ours): once faults have ended, each plan for the replicas of a shard is carried out within a bounded time.
+//! Moves finish (specific to kv): once fault injection stops, each replica placement plan is carried out within a
+//! bounded time.
 //!
-//! The time counts from the end of the faults, or from the moment at which the plan was made. A plan that replaces another
-//! is a new one.
+//! The time is measured from the end of the faults or from the creation of the plan, whichever is later. A plan that
+//! replaces another counts as new.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,10 @@ use kv_core::{
     types::{MapVersion, ShardId},
 };
 
-/// The name of the property.
+/// The property name that failure reports use when a replica move doesn't finish in time.
 pub const NAME: &str = "moves end";
 
-/// The plans under way, each with the time at which it was seen first.
+/// Checks that replica moves finish in bounded time. Tracks each pending placement plan and when it was first seen.
 #[derive(Debug)]
 pub struct MovesEnd {
     micros_max: u64,
@@ -21,16 +22,17 @@ pub struct MovesEnd {
 }
 
 impl MovesEnd {
-    /// The check with the longest time that a plan may take.
+    /// Creates a checker that allows each placement plan at most `micros_max` microseconds to finish.
     #[must_use]
     pub fn within(micros_max: u64) -> Self {
         Self { micros_max, plans: BTreeMap::new() }
     }
 
-    /// Looks at the newest map, after the faults have ended. Returns whether no plan is left.
+    /// Checks the pending placement plans in the latest shard map. Call this only after fault injection has stopped.
+    /// Returns whether all plans have finished.
     ///
     /// # Errors
-    /// If a plan has taken too long.
+    /// Fails if a plan has been pending for too long.
     pub fn check(&mut self, now_micros: u64, map: &ShardMap) -> Result<bool, String> {
         self.plans.retain(|shard, (number, _)| map.members.plans.get(shard).is_some_and(|plan| plan.number == *number));
         for (shard, plan) in &map.members.plans {

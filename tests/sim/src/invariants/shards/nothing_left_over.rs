@@ -1,5 +1,5 @@
-//! Nothing is left over (ours): once nothing moves, no group has a learner or two halves of voters, and no node holds
-//! anything of a replica that does not belong there.
+//! Nothing is left over (specific to kv): once all moves have finished, no Raft group has a learner or a joint
+//! configuration, and no node holds any data of a replica that doesn't belong on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,28 +10,30 @@ use kv_core::{
 
 use crate::invariants::facts::groups::ConfigurationHistory;
 
-/// The name of the property.
+/// The property name that failure reports use when a finished move leaves a learner, a joint configuration or replica
+/// data behind.
 pub const NAME: &str = "nothing is left over";
 
-/// The content of a node.
+/// An inventory of the replicas and replica data on one node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeContents {
-    /// The node.
+    /// The id of the node that this inventory describes.
     pub node: NodeId,
-    /// Its replicas.
+    /// The id of the node's replica for each shard that it hosts.
     pub replicas: BTreeMap<ShardId, ReplicaId>,
-    /// The replicas that have a directory.
+    /// The replicas that have a directory on the node's disk.
     pub directories: BTreeSet<ReplicaId>,
-    /// The replicas that have a tree in the key index.
+    /// The replicas that have a tree in the node's key index.
     pub trees: BTreeSet<ReplicaId>,
-    /// Directories with files that came from peers and were never taken over.
+    /// Paths of staging directories, which hold files that were received from peers but never installed.
     pub staging: Vec<String>,
 }
 
-/// Checks the groups, and what the nodes hold. A node that is down for good is left out: it can't delete anything.
+/// Checks that finished moves left nothing behind, either in the Raft configurations or on the nodes. `nodes` should
+/// omit nodes that are permanently down, because they can't delete anything.
 ///
 /// # Errors
-/// The first thing that is left over.
+/// Returns a description of the first leftover found.
 pub fn check(map: &ShardMap, groups: &ConfigurationHistory, nodes: &[NodeContents]) -> Result<(), String> {
     for row in &map.shards {
         let group = groups.newest(row.shard);

@@ -1,5 +1,5 @@
-//! One owner (ours): replicas of a shard agree on its arc at each epoch, and no two shards hold a position at the same
-//! epoch.
+//! One owner (specific to kv): the replicas of a shard agree on its arc of the hash ring at each epoch, and no two
+//! shards own the same position at the same epoch.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::Fact;
 
-/// The arc of each shard at each epoch.
+/// Checks that each position on the hash ring has at most one owner per epoch. Records each shard's arc at every epoch.
 #[derive(Debug, Default)]
 pub struct OneOwner {
     arcs: BTreeMap<(ShardId, Epoch), Arc>,
 }
 
 impl OneOwner {
-    /// Checks a fact.
+    /// Checks the arc of the hash ring that a replica claims against all earlier claims.
     ///
     /// # Errors
-    /// If a position has two owners, or a shard two arcs at an epoch.
+    /// Fails if two shards own the same position at one epoch, or if a shard has two different arcs at one epoch.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let Fact::View(view) = fact else { return Ok(()) };
         let Some(arc) = view.arc else { return Ok(()) };
@@ -34,7 +34,7 @@ impl OneOwner {
             }
             return violation(format!("{} holds {arc:?} at epoch {epoch}, another replica {known:?}", view.place));
         }
-        // New arcs are seen only when the ring is cut, which is rare.
+        // A linear scan is fine: new arcs only appear when the ring is divided, which is rare.
         for ((other, _), held) in self.arcs.iter().filter(|((other, at), _)| *other != shard && *at == epoch) {
             if arc.first <= held.last && held.first <= arc.last {
                 return violation(format!(

@@ -1,16 +1,18 @@
-//! A repair keeps to its rate (ours): the files for a lost replica go much faster than the default rate of moves, and
-//! no slower if an operator has raised that rate. A lowered rate holds for them too.
+//! A repair runs at the right rate (specific to kv): the files that replace a lost replica are sent much faster than
+//! the default rate limit for moves, and no slower if an operator raised that limit. A lowered limit applies to repairs
+//! too.
 //!
-//! This shows only for large files, and without other faults. So only some scenarios demand it.
+//! This is only measurable with large files and no other faults, so only some scenarios check it.
 
 use std::collections::BTreeMap;
 
 use kv_core::{message::PeerMessage, settings::Settings, types::ShardId};
 
-/// The name of the property.
+/// The property name that failure reports use when a replica repair transfers files too slowly or too fast.
 pub const NAME: &str = "a repair keeps to its rate";
 
-/// The pieces of each stream, by its shard and its number.
+/// Checks the transfer rate of replica repairs. Records the size and duration of each snapshot stream, by shard and
+/// stream id.
 #[derive(Debug, Default)]
 pub struct RepairRate(BTreeMap<(ShardId, u64), StreamStats>);
 
@@ -22,7 +24,7 @@ struct StreamStats {
 }
 
 impl RepairRate {
-    /// Sees a message that a node sends at this time.
+    /// Records a peer message sent at time `micros`, if it is a snapshot chunk.
     pub fn observe(&mut self, micros: u64, message: &PeerMessage) {
         if let PeerMessage::SnapshotChunk { shard, stream, bytes, .. } = message {
             let begun = StreamStats { first_micros: micros, last_micros: micros, bytes: 0 };
@@ -32,16 +34,17 @@ impl RepairRate {
         }
     }
 
-    /// Judges the largest stream of a shard as a repair, in a cluster whose rate of moves is at most twice the default.
+    /// Checks the transfer rate of the shard's largest snapshot stream, which is assumed to be a repair.
+    /// `move_bytes_per_second` must be at most twice the default.
     ///
     /// # Errors
-    /// If it was too slow, or too fast for a lowered rate.
+    /// Fails if the stream was too slow, or if it exceeded a rate limit that was lowered below the default.
     pub fn check(&self, shard: ShardId, move_bytes_per_second: u64) -> Result<(), String> {
         let streams = self.0.range((shard, 0)..=(shard, u64::MAX)).map(|(_, sent)| sent);
         let sent = streams.max_by_key(|sent| sent.bytes).ok_or("no file was sent")?;
         let rate = sent.bytes * 1_000_000 / (sent.last_micros - sent.first_micros).max(1);
 
-        // The pieces of the first tick go at once, so every stream seems a little faster than it is.
+        // The first tick's chunks are sent in one burst, so every stream appears slightly faster than it is.
         let was_hurried = rate > move_bytes_per_second * 3 / 2;
         let is_lowered = move_bytes_per_second < Settings::default().move_bytes_per_second;
         if was_hurried != is_lowered {
@@ -55,7 +58,8 @@ impl RepairRate {
 mod tests {
     use super::*;
 
-    /// Whether a repair is good that sends 11 pieces in the time in which the rate of moves allows so many.
+    /// Returns whether the checker accepts a repair that sends 11 chunks in the time that the move rate limit allows
+    /// for `pieces_allowed` chunks.
     fn holds(move_bytes_per_second: u64, pieces_allowed: u64) -> bool {
         const PIECE_BYTES: u64 = 1_000;
         let shard = ShardId(1);

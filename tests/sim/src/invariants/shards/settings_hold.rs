@@ -1,15 +1,17 @@
-//! In quiet, the cluster's settings hold (ours): all nodes have the same, and each shard has the number of replicas that is
-//! set, if there are enough nodes.
+//! In the quiet phase, the cluster settings are in effect (specific to kv): all nodes have the same settings, and each
+//! shard has the configured number of replicas if there are enough nodes.
 
 use kv_core::cluster_settings::{ClusterSettings, Setting};
 
-/// The name of the property.
+/// The property name that failure reports use when the cluster settings are not in effect after faults stop.
 pub const NAME: &str = "in quiet, the cluster's settings hold";
 
-/// Checks the settings of the running nodes, and the shards' numbers of replicas. So many nodes can take replicas.
+/// Checks that all running nodes have the same cluster settings (`known`), and that each shard's replica count
+/// (`replicas`) matches the replication setting. `eligible_nodes` is the number of nodes that can host replicas.
 ///
 /// # Errors
-/// If a node lags, or a shard has too many or too few.
+/// Fails if a node has outdated settings, or if a shard has the wrong number of replicas although there are enough
+/// eligible nodes.
 pub fn check(known: &[ClusterSettings], replicas: &[usize], eligible_nodes: usize) -> Result<(), String> {
     if known.iter().any(|settings| *settings != known[0]) {
         return Err(format!("the nodes go by {known:?}"));

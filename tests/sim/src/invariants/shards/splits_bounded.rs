@@ -1,13 +1,16 @@
-//! Splits stay within their bound (ours): the cluster splits a shard for its size only if the shard has been that large
-//! since its last split. Nothing merges shards, so a needless split stays for ever.
+//! Splits respect the size limit (specific to kv): the cluster splits a shard because of its size only if the shard
+//! exceeded the limit at some point since its last split. Shards are never merged, so an unnecessary split is
+//! permanent.
 
-/// The name of the property.
+/// The property name that failure reports use when a shard is split unnecessarily.
 pub const NAME: &str = "splits stay within their bound";
 
-/// Checks the greatest sizes that shards had before their splits. So many `others` may have another reason than the size.
+/// Checks that shards were only split after exceeding `split_bytes`. `sizes` holds the peak size of each shard before
+/// its split. Up to `others` splits may have a reason other than size.
 ///
 /// # Errors
-/// If more shards were split that were not above the limit. With a limit of 0 none is.
+/// Fails if more than `others` shards were split without exceeding the limit. If `split_bytes` is 0, no shard counts as
+/// exceeding it.
 pub fn check(sizes: &[u64], split_bytes: u64, others: u64) -> Result<(), String> {
     let small: Vec<_> = sizes.iter().filter(|bytes| split_bytes == 0 || **bytes <= split_bytes).collect();
     if small.len() as u64 > others {

@@ -1,75 +1,78 @@
-//! The kinds of burst, and how often each comes in a run. [`crate::simulator::world::faults::bursts`] makes them.
+//! The kinds of fault bursts, and how often each occurs in a run. [`crate::simulator::world::faults::bursts`] injects
+//! them.
 
 use fastrand::Rng;
 
-/// True time, in millionths.
+/// The rate of a perfectly accurate clock, in parts per million.
 pub const TRUE_RATE_PPM: u64 = 1_000_000;
-/// The slowest rate that a burst draws: half of true time.
+/// The slowest clock rate that a fault burst can set, in parts per million: half speed.
 pub const RATE_PPM_MIN: u64 = TRUE_RATE_PPM / 2;
-/// The fastest rate that a burst draws: twice true time.
+/// The fastest clock rate that a fault burst can set, in parts per million: double speed.
 pub const RATE_PPM_MAX: u64 = TRUE_RATE_PPM * 2;
 
-/// The kinds of burst.
+/// A kind of fault burst, a temporary disturbance of the network, a process or a clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Burst {
-    /// A random number of nodes is cut off from the rest.
+    /// A random number of nodes is partitioned from the rest.
     Split,
-    /// One node is cut off.
+    /// One node is partitioned from all others.
     Isolate,
-    /// The leader of a shard is cut off.
+    /// A shard's leader is partitioned from all other nodes.
     IsolateLeader,
-    /// The network splits into two halves that share one node.
+    /// The network is partitioned into two halves, with one node that can reach both.
     Bridge,
-    /// Each node reaches only its neighbours on a ring.
+    /// The nodes form a ring, in which each node can only reach its neighbours.
     Ring,
-    /// Links are cut and fixed again and again.
+    /// Network links repeatedly go down and come back up.
     Flap,
-    /// Up to half of all messages are lost.
+    /// Up to half of all messages are dropped.
     Loss,
     /// Up to half of all messages are delivered twice.
     Duplicates,
-    /// Messages overtake each other.
+    /// Messages are delivered out of order.
     Reorder,
-    /// A few messages are held for minutes.
+    /// A few messages are delayed by minutes.
     Minutes,
-    /// Links carry nothing for a while, then everything.
+    /// Network links stall for a while, then deliver their whole backlog.
     Clog,
-    /// Frames are damaged: their connection is closed, and what they held is lost.
+    /// Network frames are corrupted, which closes the connection and loses the messages in those frames.
     Corrupt,
-    /// Leaders are asked again and again to transfer their leadership.
+    /// Leaders repeatedly receive leadership transfer requests.
     Transfers,
-    /// A node gets a twentieth of its processor.
+    /// A node gets only 5% of its CPU time.
     Starve,
-    /// A node stands still between a turn and its outputs.
+    /// A node pauses after an event loop turn, before it performs the turn's outputs.
     PauseInTurn,
-    /// A node stands still after its log was synced and before it hears of the sync.
+    /// A node pauses after its WAL is synced, before it is notified of the sync.
     PauseAfterSync,
-    /// A clock changes its rate.
+    /// A node's clock runs faster or slower than real time.
     ClockRate,
-    /// A clock jumps forward.
+    /// A node's clock jumps forward.
     ClockForward,
-    /// A clock jumps back.
+    /// A node's clock jumps backward.
     ClockBack,
-    /// Connections are reset while both ends run.
+    /// Connections are reset although both endpoints keep running.
     Reset,
-    /// A node is cut off by a firewall that resets its connections.
+    /// A node is isolated by a firewall that resets its connections.
     Reject,
-    /// Nodes are slow for many seconds.
+    /// Nodes become slow for many seconds.
     Slow,
-    /// A node's links lose long messages, and carry short ones.
+    /// A node's links drop large messages but still deliver small ones.
     LongLoss,
-    /// A node is killed again and again, soon after each start.
+    /// A node is killed repeatedly, shortly after each start.
     CrashLoop,
-    /// The nodes are in two or three sites, at different distances.
+    /// The nodes are spread over two or three sites, with different latencies between the sites.
     Sites,
 }
 
-/// The number of kinds.
+/// Number of variants of `Burst`.
 pub const KINDS: usize = 25;
-/// So many kinds are drawn before the length of bursts, so that a new kind changes no other choice of a seed.
+/// Number of burst kinds whose rates are generated before the burst duration. The count is fixed so that adding a kind
+/// doesn't change a seed's other random choices.
 const KINDS_BEFORE_LENGTH: usize = 19;
 
-/// All kinds, each with its name and its approximate number in a simulated minute, in seeds that have it.
+/// Every kind of fault burst, with its name and its approximate number of occurrences per simulated minute in seeds
+/// that enable it.
 pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
     (Burst::Split, "split", 5.0),
     (Burst::Isolate, "isolate", 5.0),
@@ -98,22 +101,23 @@ pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
     (Burst::Sites, "sites", 2.0),
 ];
 
-/// The names of all kinds.
+/// Returns the names of all kinds of fault bursts.
 pub fn names() -> impl Iterator<Item = &'static str> {
     ALL.into_iter().map(|(_, name, _)| name)
 }
 
-/// The bursts of a run.
+/// The frequency and duration of fault bursts in a simulation run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bursts {
-    /// The average number of bursts of each kind in a simulated minute.
+    /// Average number of bursts per simulated minute, indexed by `Burst` variant.
     pub per_minute: [f64; KINDS],
-    /// The average length of a burst, in microseconds.
+    /// Average duration of a fault burst, in microseconds.
     pub lasts_micros: u64,
 }
 
 impl Bursts {
-    /// Draws the bursts of a seed.
+    /// Generates random burst frequencies and a duration for a cluster of `nodes` nodes. Half of all seeds have no
+    /// bursts.
     #[must_use]
     pub fn draw(mut rng: Rng, nodes: u64) -> Self {
         if rng.bool() {
@@ -132,12 +136,12 @@ impl Bursts {
         Self { per_minute, lasts_micros }
     }
 
-    /// The name of each kind, with its average number in a simulated minute.
+    /// Returns the name of each kind of burst, with its average number of occurrences per simulated minute.
     pub fn kinds(&self) -> impl Iterator<Item = (&'static str, f64)> {
         ALL.into_iter().zip(self.per_minute).map(|((_, name, _), per_minute)| (name, per_minute))
     }
 
-    /// Whether clocks may run at half their rate.
+    /// Returns whether bursts may change clock rates in this run, which can slow a clock to half speed.
     #[must_use]
     pub fn change_rates(&self) -> bool {
         self.per_minute[Burst::ClockRate as usize] > 0.0
@@ -145,7 +149,7 @@ impl Bursts {
 }
 
 impl Burst {
-    /// Whether this kind has no effect on a cluster of one node.
+    /// Returns whether this kind of burst needs more than one node to have any effect.
     fn needs_peers(self) -> bool {
         matches!(
             self,

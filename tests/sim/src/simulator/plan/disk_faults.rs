@@ -1,27 +1,29 @@
-//! The kinds of fault that [`crate::simulator::world::faults::disks`] draws from streams of its own, and their names in reports.
+//! The kinds of disk faults that [`crate::simulator::world::faults::disks`] generates from its own random streams, and
+//! their names in reports.
 
-/// The kinds of fault.
+/// A kind of fault that the simulator injects into a node's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
-    /// No call returns for 10 to 30 seconds.
+    /// The disk stalls, and no call returns for 10 to 30 seconds.
     Stalled,
-    /// The next write fails halfway.
+    /// The next disk write fails partway through.
     FailedWrite,
-    /// The next read fails: the first one of a start, or one of the checkpoint thread.
+    /// The next disk read fails: either the first read at startup, or a read by the checkpoint thread.
     FailedRead,
     /// A running node loses its key index.
     TreeLost,
-    /// A running node fails to read its key index.
+    /// A running node gets an error when it reads its key index.
     TreeFails,
-    /// A checkpoint file of a running node is damaged or lost.
+    /// A checkpoint file of a running node is corrupted or lost.
     RotRunning,
-    /// A log is damaged in many places.
+    /// A node's WAL is corrupted in many places.
     RotBadly,
-    /// Checkpoint files are damaged or lost while their node is down.
+    /// Checkpoint files are corrupted or lost while their node is down.
     RotDown,
 }
 
-/// Each kind with its name and its average number in a simulated minute for the whole cluster, in seeds that have it.
+/// Every kind of disk fault, with its name and its average number of occurrences per simulated minute across the
+/// cluster, in seeds that enable it.
 pub(crate) const KINDS: [(DiskFault, &str, f64); 8] = [
     (DiskFault::Stalled, "stalled-disk", 1.5),
     (DiskFault::FailedWrite, "failed-write", 3.0),
@@ -33,14 +35,14 @@ pub(crate) const KINDS: [(DiskFault, &str, f64); 8] = [
     (DiskFault::RotDown, "rot-down", 4.0),
 ];
 
-/// The name under which failed changes of names are counted.
+/// Name of the fault counter for failed directory operations, such as renames.
 pub(crate) const FAILED_NAMES: &str = "failed-names";
-/// The name under which key indexes are counted that lost their latest writes.
+/// Name of the fault counter for key indexes that lost their most recent writes.
 pub(crate) const TREE_WENT_BACK: &str = "tree-went-back";
-/// The name under which key indexes are counted that lost their long values.
+/// Name of the fault counter for key indexes that lost their large values.
 pub(crate) const VALUES_WERE_LOST: &str = "values-were-lost";
 
-/// The names of all disk faults that are not in [`crate::simulator::plan::Faults`].
+/// Returns the names of all disk faults that are not part of [`crate::simulator::plan::Faults`].
 pub fn names() -> impl Iterator<Item = &'static str> {
     KINDS.into_iter().map(|(_, name, _)| name).chain([FAILED_NAMES, TREE_WENT_BACK, VALUES_WERE_LOST])
 }

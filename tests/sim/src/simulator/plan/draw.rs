@@ -1,6 +1,7 @@
-//! Draws the choices of a plan: the ranges of all values, and how often each kind of fault is left out.
+//! Generates a random plan from a seed. This file defines the range of each parameter, and how often each kind of fault
+//! is disabled.
 //!
-//! A change here changes the meaning of every seed. New choices should be drawn from random streams of their own.
+//! Any change here changes the meaning of every seed. Generate new parameters from their own random streams.
 
 use fastrand::Rng;
 use kv_core::{
@@ -19,7 +20,7 @@ use super::{
 };
 
 impl Plan {
-    /// Draws the plan of a seed.
+    /// Generates the simulation plan for a seed. The same seed and options always give the same plan.
     #[must_use]
     pub fn draw(seed: u64, options: Options) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "plan"));
@@ -43,7 +44,7 @@ impl Plan {
             silence_ticks,
             ..draw_settings(&mut rng)
         };
-        // A batch must fit into a segment, and may hold all entries that a follower was missing.
+        // A WAL batch must fit in one segment, and may contain all the entries that a follower was missing.
         let segment_bytes = [256, 512, 1_024][rng.usize(..3)] * 1024;
         let faults_secs = options.sim_secs.unwrap_or_else(|| rng.u64(30..=120));
 
@@ -54,8 +55,7 @@ impl Plan {
             shards: rng.u64(1..=8),
             replication,
             faults_micros: faults_secs * 1_000_000,
-            // Where slow disks, small steps and tight bounds come together, it takes minutes until all replicas have
-            // caught up.
+            // With slow disks, small checkpoint steps and tight limits combined, replicas can take minutes to catch up.
             quiet_micros_max: 300_000_000,
             segment_bytes,
             log_bytes_max: segment_bytes * rng.u64(3..=12),
@@ -105,14 +105,14 @@ impl Plan {
         plan.draw_leases();
         plan.draw_snapshots();
 
-        // At 50 records a second a single checkpoint takes a minute, and a move needs several.
+        // At 50 records per second, a single checkpoint takes a minute, and a move needs several checkpoints.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
             plan.quiet_micros_max *= 3;
         }
         plan
     }
 
-    /// The profile for measurements of the simulator's speed, without faults.
+    /// Returns the light profile, a fault-free plan for benchmarking the simulator.
     fn light(seed: u64, options: Options) -> Self {
         Self {
             seed,
@@ -188,7 +188,8 @@ impl Plan {
 }
 
 impl Faults {
-    /// Leaves out the faults that damage the only copy of the data, and those that need a second node.
+    /// Disables the faults that don't suit a single-node cluster: those that would corrupt the only copy of the data,
+    /// and those that need a second node.
     fn for_one_node(self) -> Self {
         Self { rot_log: 0.0, rot_file: 0.0, partition: 0.0, partition_one_way: 0.0, link: 0.0, zombie: 0.0, ..self }
     }
@@ -213,38 +214,42 @@ fn draw_settings(rng: &mut Rng) -> Settings {
     }
 }
 
-/// In a quarter of all runs so few requests may wait that some are refused.
+/// Chooses the limit on waiting requests. In a quarter of all runs, it is so low that some requests are rejected.
 fn draw_waiting_requests_max(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "bounds"));
     if rng.u32(..4) == 0 { rng.usize(2..=8) } else { Settings::default().waiting_requests_max }
 }
 
-/// When checkpoints are due: early, at the default, or shortly before they would no longer wait for a mark.
+/// Chooses how full the memtable or Raft log gets, in percent, before a checkpoint is due: early, at the default, or
+/// just below the limit at which a checkpoint stops waiting for its mark.
 fn draw_checkpoints(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "checkpoints"));
     [50, 65, 65, 90][rng.usize(..4)]
 }
 
-/// In a third of all runs disks are slow exactly while they write an install, so that the next snapshot arrives
-/// meanwhile.
+/// Chooses the maximum extra WAL latency for a snapshot install, in microseconds. It is nonzero in a third of all runs,
+/// so that the next Raft snapshot can arrive during an install.
 fn draw_install(seed: u64) -> u64 {
     let mut rng = Rng::with_seed(mix(seed, "installs"));
     [0, 0, 0, 0, 1_000_000, 8_000_000][rng.usize(..6)]
 }
 
-/// In a quarter of all runs files are sent in many pieces.
+/// Chooses the maximum size of a snapshot chunk. In a quarter of all runs it is small, so that each file is sent in
+/// many chunks.
 fn draw_chunk(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "chunks"));
     if rng.u32(..4) == 0 { [512, 2_048, 8_192][rng.usize(..3)] } else { CHUNK_BYTES_MAX }
 }
 
-/// In a quarter of all runs the work of the checkpoint thread takes many steps.
+/// Chooses how many records the checkpoint thread processes per step. In a quarter of all runs the number is small, so
+/// that each job takes many steps.
 fn draw_slice(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "slices"));
     if rng.u32(..4) == 0 { [1, 4, 16][rng.usize(..3)] } else { SLICE_RECORDS_MAX }
 }
 
-/// In a quarter of all runs checkpoints are merged all the time.
+/// Chooses the number of delta files that triggers a compaction. In a quarter of all runs it is small, so that
+/// compactions run constantly.
 fn draw_compaction_deltas(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "merges"));
     if rng.u32(..4) == 0 { [2, 4, 8][rng.usize(..3)] } else { COMPACTION_TRIGGER_FILES }

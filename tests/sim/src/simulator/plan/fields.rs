@@ -1,19 +1,19 @@
-//! The text form of a plan: one `name = value` a line. One list of all fields serves for writing and for reading.
+//! The text format of a plan, with one `name = value` pair per line. Reading and writing share a single list of fields.
 //!
-//! A kept seed holds its whole plan in this form, so that it keeps its meaning when plans are drawn in another way.
-//! Fields that a text leaves out have the values of the light profile, which has no faults. An older seed therefore
-//! never gets a kind of fault that was added later. Lines that begin with `#` say why the seed is kept.
+//! A saved seed stores its whole plan in this format, so that it keeps its meaning when plan generation changes.
+//! Omitted fields take their values from the light profile, which has no faults. An old seed therefore never gets a
+//! kind of fault that was added later. Lines starting with `#` explain why the seed was saved.
 //!
-//! The same names override single choices: `sim --seed 7 --set nodes=3 --set faults.crash=0`.
+//! The same names can override individual parameters: `sim --seed 7 --set nodes=3 --set faults.crash=0`.
 
 use kv_core::level::Level;
 
 use super::{FaultSelection, Options, Plan};
 
-/// A value that can be written as text and read back.
+/// A plan parameter that can be formatted as text and parsed back.
 trait Value {
     fn show(&self) -> String;
-    /// Takes the value from a text; returns false if the text is not one.
+    /// Parses `text` and stores the result in `self`. Returns false if the text is not a valid value.
     fn read(&mut self, text: &str) -> bool;
 }
 
@@ -62,7 +62,8 @@ macro_rules! fields {
 }
 
 impl Plan {
-    /// Visits every choice with its name. The test below notices a field that is missing here.
+    /// Calls `visit` with the name and value of every plan parameter. A round-trip test detects fields that are missing
+    /// from this list.
     fn visit(&mut self, visit: &mut dyn FnMut(&str, &mut dyn Value)) {
         fields!(
             self, visit,
@@ -103,7 +104,7 @@ impl Plan {
         visit("settings.session_open_max", &mut bounds.open_max);
         visit("settings.outcome_bytes_max", &mut bounds.outcome_bytes_max);
 
-        // Seed files call bursts `storms`.
+        // In seed files, bursts are called `storms`.
         visit("storms.lasts_micros", &mut self.bursts.lasts_micros);
         let names: Vec<_> = self.bursts.kinds().map(|(name, _)| name).collect();
         for (name, often) in names.into_iter().zip(&mut self.bursts.per_minute) {
@@ -111,7 +112,7 @@ impl Plan {
         }
     }
 
-    /// All choices, one on each line.
+    /// Formats the plan as text, with one `name = value` line per parameter.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();
@@ -119,13 +120,13 @@ impl Plan {
         text
     }
 
-    /// Reads what [`Plan::to_text`] wrote.
+    /// Parses a plan in the format written by [`Plan::to_text`].
     ///
     /// # Errors
-    /// The first line that is not a choice with a valid value.
+    /// Fails on the first line that has an unknown parameter or an invalid value.
     pub fn from_text(text: &str) -> Result<Self, String> {
         let mut plan = Self::draw(0, Options { light: true, ..Options::default() });
-        // A text that names no level is older than levels: its run was one of release 0.1.0.
+        // A file that doesn't specify a level predates feature levels, so it describes a run of release 0.1.0.
         plan.members.level = Level::FIRST.0;
         plan.members.second = 0;
         plan.data.spread_percent = 0;
@@ -136,10 +137,10 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Overrides one choice, given as `name=value`.
+    /// Overrides one plan parameter, given as `name=value`.
     ///
     /// # Errors
-    /// If there is no such choice, or it can't have that value.
+    /// Fails if the parameter doesn't exist or the value is invalid.
     pub fn set(&mut self, setting: &str) -> Result<(), String> {
         let (name, text) = setting.split_once('=').ok_or_else(|| format!("`{setting}` is not name=value"))?;
         let (name, text) = (name.trim(), text.trim());
@@ -156,7 +157,7 @@ impl Plan {
         }
     }
 
-    /// The choices that differ from another plan's, as `name=value` for [`Plan::set`].
+    /// Returns the parameters in which this plan differs from `other`, as `name=value` strings for [`Plan::set`].
     #[must_use]
     pub fn overrides_from(&self, other: &Self) -> Vec<String> {
         let (own, others) = (self.to_text(), other.to_text());

@@ -1,11 +1,10 @@
-//! The plan of a run: all choices that are drawn from its seed before it begins.
+//! The plan of a run: all parameters that are generated from its seed before it starts.
 //!
-//! A [`Plan`] is the whole difference between two runs. It says how large the cluster is, how fast its machines are,
-//! what the workload is, and which faults happen how often. Each seed leaves out most kinds of fault, so that the
-//! others are also seen alone (swarm testing). All limits are small, so that minutes of simulated time are enough for
-//! recycled segments, checkpoints, merges and snapshots. Choices *during* a run are drawn from [`Plan::stream`]s. Each
-//! part of the simulator has a stream of its own, so that a change in one part leaves the choices of the others as they
-//! are.
+//! A [`Plan`] fully determines a run. It specifies the cluster size, the speed of the machines, the workload, and how
+//! often each fault occurs. Each seed disables most kinds of faults, so that the remaining ones are also tested in
+//! isolation (swarm testing). All limits are small, so that a few minutes of simulated time exercise WAL segment
+//! recycling, checkpoints, compactions and snapshots. Random choices *during* a run come from [`Plan::stream`]s. Each
+//! simulator component has its own stream, so that a change to one component doesn't affect the choices of the others.
 
 pub mod bursts;
 pub mod disk_faults;
@@ -31,228 +30,234 @@ pub use self::parts::{
     lost_leaders::LeaderLosses, members::Members, operations::OperationsPlan, snapshots::Snapshots, storage::Storage,
 };
 
-/// The options of a run besides its seed.
+/// Options that control how a simulation plan is generated from its seed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Length of the phase with faults in simulated seconds; `None` draws it.
+    /// Duration of the fault phase in simulated seconds, or `None` to choose it at random.
     pub sim_secs: Option<u64>,
-    /// The profile for measurements of the simulator's speed: no faults, three nodes, four shards, ten operations a
-    /// second.
+    /// Whether to use the light profile for benchmarking the simulator: no faults, three nodes, four shards and ten
+    /// operations per second.
     pub light: bool,
 }
 
-/// All choices of one run.
+/// All parameters of one simulation run, including the cluster size, the workload and the fault rates.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed from which all choices are drawn.
+    /// The seed from which all of the run's random choices derive.
     pub seed: u64,
-    /// The faults that take place, among those that a run draws.
+    /// Which of the randomly generated faults are actually injected.
     pub faults_kept: FaultSelection,
-    /// Number of nodes.
+    /// Number of nodes at bootstrap.
     pub nodes: u64,
-    /// Number of shards, without the meta shard.
+    /// Number of shards at bootstrap, excluding the meta shard.
     pub shards: u64,
-    /// Replicas of a shard.
+    /// Number of replicas per shard.
     pub replication: u64,
-    /// Length of the phase with faults, in microseconds.
+    /// Duration of the fault phase, in microseconds.
     pub faults_micros: u64,
-    /// The longest time after which all promises must hold again in the quiet phase, in microseconds.
+    /// Maximum time that the cluster may take to recover fully once faults stop, in microseconds.
     pub quiet_micros_max: u64,
-    /// The nodes' settings.
+    /// The settings that the simulated nodes run with.
     pub settings: Settings,
-    /// Bytes of a log segment.
+    /// Size of a WAL segment, in bytes.
     pub segment_bytes: u64,
-    /// The size limit of a node's log. Beyond half of it the log asks for checkpoints, so that it can recycle segments.
+    /// Maximum size of a node's WAL, in bytes. Above half this size, the WAL requests checkpoints so that it can
+    /// recycle segments.
     pub log_bytes_max: u64,
-    /// The most unused segments that a log keeps. With 0 the seed decides.
+    /// Maximum number of spare segments that a WAL keeps for reuse. If 0, the number is derived from the seed.
     pub spares_max: usize,
-    /// The most bytes of a checkpoint file that are sent in one piece.
+    /// Maximum size of one chunk when a checkpoint file is sent to a peer, in bytes.
     pub chunk_bytes_max: usize,
-    /// The most records that the checkpoint thread handles in one step.
+    /// Maximum number of records that the checkpoint thread processes in one step.
     pub slice_records_max: usize,
-    /// The number of deltas that starts a merge whatever their sizes.
+    /// Number of delta files that triggers a compaction regardless of their size.
     pub merge_deltas: usize,
-    /// Compression, and the room that nodes keep for merges.
+    /// Parameters for file compression and for the disk headroom that nodes reserve for compactions.
     pub storage: Storage,
-    /// The simulated time that work takes on a node.
+    /// The simulated duration of each kind of work on a node.
     pub costs: Costs,
-    /// The behaviour of the network.
+    /// The latency and reliability of the simulated network.
     pub links: Links,
-    /// The load that clients produce.
+    /// The load that the simulated clients generate.
     pub workload: Workload,
-    /// How often each kind of fault happens.
+    /// How often each kind of fault is injected.
     pub faults: Faults,
-    /// The bounds of a node's inbox.
+    /// The capacity limits of each node's inbox.
     pub inbox: Limits,
-    /// The time that a node needs to refuse a request that finds its inbox full, in microseconds.
+    /// Time that a node takes to reject a request when its inbox is full, in microseconds.
     pub refuse_micros: u64,
-    /// How often each kind of burst happens.
+    /// How often each kind of fault burst is injected.
     pub bursts: Bursts,
-    /// The ways in which clients are awkward.
+    /// Unusual client behaviours, such as starting with an outdated shard map or timing out early.
     pub clients: Clients,
-    /// The founding of the cluster, if the run does not begin with a founded one.
+    /// How the cluster bootstraps, if the run starts from empty data directories.
     pub founding: BootstrapPlan,
-    /// How often the state of replicas is altered.
+    /// How often a replica's state is corrupted so that it diverges from the other replicas.
     pub divergences: Divergences,
-    /// How often leaders are lost together with the writes that they have just acknowledged.
+    /// How often a leader fails and loses the async writes that it just acknowledged.
     pub losses: LeaderLosses,
-    /// How often leaders are kept from hearing that they are deposed.
+    /// How often a leader is prevented from learning that it was deposed.
     pub unaware: StaleLeaders,
-    /// How often changes of names fail, and whether key indexes lose writes.
+    /// How often directory operations such as renames fail, and whether key indexes can lose recent writes.
     pub names: DirectoryFaults,
-    /// How many streams of files are cut off until the receiver deletes what has arrived.
+    /// Number of snapshot streams to interrupt for so long that the receiver deletes the partial files.
     pub streams_cut: u64,
-    /// How many merges find a full disk.
+    /// Number of compactions that should run into a full disk.
     pub full_merges: u64,
-    /// How many checkpoints from peers rot as soon as they have arrived, and are fetched again while their node is
-    /// killed.
+    /// Number of checkpoints to corrupt right after they arrive from a peer. The node is then killed while it fetches
+    /// the checkpoint again.
     pub refetched: u64,
-    /// Lookups that miss.
+    /// Parameters for simulated cache misses in key lookups.
     pub cold: ColdReads,
-    /// How the cluster is operated.
+    /// Operational parameters, such as the default durability and planned node stops.
     pub operated: OperationsPlan,
-    /// How its members change.
+    /// How cluster membership and node builds change during the run.
     pub members: Members,
-    /// Scans, watches, expiry, counters and transactions.
+    /// The workload of scans, watches, expiring keys, counters and transactions.
     pub data: Data,
-    /// Backups.
+    /// How many backups run concurrently, and their timing.
     pub backups: Backups,
-    /// Snapshots.
+    /// The workload of clients that open and read snapshots.
     pub snapshots: Snapshots,
-    /// The largest drift of a clock, in parts per million too fast or too slow.
+    /// Maximum clock drift in either direction, in parts per million.
     pub drift_ppm_max: u64,
 }
 
-/// The faults that take place, among those that a run draws. Shrinking reduces a failing run to those that it needs.
+/// Selects which of a run's randomly generated faults are actually injected. Shrinking uses this to reduce a failing
+/// run to the faults that it needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum FaultSelection {
-    /// All faults.
+    /// Every generated fault is injected.
     #[default]
     All,
-    /// The faults with these numbers, counted from 1 in the order of drawing.
+    /// Only the faults with these numbers are injected. Faults are numbered from 1 in the order they are generated.
     Only(Vec<u64>),
 }
 
-/// The time that work takes on a node, in simulated microseconds.
+/// The duration of each kind of work on a node, in simulated microseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs {
-    /// A turn.
+    /// Fixed cost of one event loop turn, in microseconds.
     pub turn_micros: u64,
-    /// Each input of a turn.
+    /// Additional cost of each input in an event loop turn, in microseconds.
     pub input_micros: u64,
-    /// The shortest write and sync of the log.
+    /// Minimum time to write and sync a WAL block, in microseconds.
     pub sync_micros_min: u64,
-    /// The longest write and sync of the log; the times are drawn evenly between the two.
+    /// Maximum time to write and sync a WAL block, in microseconds. Actual times are uniformly distributed between
+    /// `sync_micros_min` and this value.
     pub sync_micros_max: u64,
-    /// The longest additional time for a block that holds an install, while there are faults.
+    /// Maximum extra time to write a WAL block that contains a snapshot install, in microseconds. Only applies during
+    /// the fault phase.
     pub install_micros_max: u64,
-    /// A step of the checkpoint thread.
+    /// Duration of one step of the checkpoint thread, in microseconds.
     pub step_micros: u64,
-    /// The start of a process, until it serves.
+    /// Time from the start of a process until it serves requests, in microseconds.
     pub start_micros: u64,
 }
 
-/// The behaviour of the network between nodes, and between clients and nodes.
+/// The latency and reliability of the simulated network, both between nodes and between clients and nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Links {
-    /// The shortest delay, in microseconds.
+    /// Minimum one-way message delay, in microseconds.
     pub delay_micros_min: u64,
-    /// The mean of the additional, exponentially distributed delay, in microseconds.
+    /// Mean of the exponentially distributed extra delay of each message, in microseconds.
     pub jitter_micros: u64,
-    /// Whether messages of one lane keep their order, as on a connection.
+    /// Whether messages on the same connection (lane) are delivered in order, as with TCP.
     pub ordered: bool,
-    /// Messages lost, in millionths.
+    /// Probability that a message is dropped, in parts per million.
     pub drop_ppm: u32,
-    /// Envelopes delivered twice, in millionths.
+    /// Probability that a message envelope is delivered twice, in parts per million.
     pub duplicate_ppm: u32,
-    /// Envelopes delivered very late, in millionths.
+    /// Probability that a message envelope is delivered very late, in parts per million.
     pub late_ppm: u32,
-    /// The longest such delay, in microseconds.
+    /// Maximum extra delay of a message that is delivered very late, in microseconds.
     pub late_micros_max: u64,
-    /// Percentage of lost messages whose sender hears of the loss.
+    /// Percentage of dropped messages whose sender is notified of the loss.
     pub reported_percent: u32,
 }
 
-/// The load that clients produce.
+/// The read and write load that the simulated clients generate.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
-    /// Number of clients.
+    /// Number of simulated clients.
     pub clients: u64,
-    /// Operations in a second, of all clients together.
+    /// Total number of operations per second, across all clients.
     pub operations_per_second: u64,
-    /// The most operations that one client has open at once.
+    /// Maximum number of operations in flight per client.
     pub open_max: usize,
-    /// Number of keys.
+    /// Number of distinct keys that the clients use.
     pub keys: u64,
-    /// The most bytes of a value.
+    /// Maximum size of a written value, in bytes.
     pub value_bytes_max: usize,
-    /// How long a client waits for the final answer to an operation, in microseconds.
+    /// Timeout for a whole operation, including retries, in microseconds.
     pub deadline_micros: u64,
-    /// Percentage of reads.
+    /// Percentage of operations that are reads.
     pub reads_percent: u32,
-    /// Percentage of reads that may return old data.
+    /// Percentage of reads that are allowed to return stale data.
     pub old_reads_percent: u32,
-    /// Percentage of writes that delete the key.
+    /// Percentage of writes that are deletes.
     pub deletes_percent: u32,
-    /// Percentage of writes with a condition.
+    /// Percentage of writes that are conditional.
     pub conditions_percent: u32,
-    /// Percentage of writes that ask for the previous entry.
+    /// Percentage of writes that request the key's previous entry.
     pub previous_percent: u32,
-    /// Percentage of asynchronous writes, among those that can be asynchronous.
+    /// Percentage of writes that are asynchronous, among those that are eligible.
     pub async_percent: u32,
 }
 
-/// How often each kind of fault happens: the average number in a simulated minute, for the whole cluster.
+/// The rate of each kind of fault, as the average number of occurrences per simulated minute across the cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// A node loses its power, and with it all or part of the unsynced data.
+    /// Rate per minute of power failures on one node, which lose some or all of its unsynced data.
     pub crash: f64,
-    /// All nodes lose their power at once.
+    /// Rate per minute of simultaneous power failures on all nodes.
     pub crash_all: f64,
-    /// A node loses its power, and again while it recovers.
+    /// Rate per minute of double crashes, in which a node loses power and then loses it again during recovery.
     pub crash_in_recovery: f64,
-    /// A process is killed; its unsynced writes are still in the page cache.
+    /// Rate per minute of process kills. Unsynced writes survive in the page cache.
     pub kill: f64,
-    /// A process stands still, often longer than an election.
+    /// Rate per minute of process pauses, which often last longer than an election.
     pub pause: f64,
-    /// The network splits in two, in both directions.
+    /// Rate per minute of symmetric network partitions, which split the network in two.
     pub partition: f64,
-    /// All messages from one side of the network to the other are lost, but not those in the other direction.
+    /// Rate per minute of asymmetric network partitions, which drop all messages from one side to the other but none in
+    /// the opposite direction.
     pub partition_one_way: f64,
-    /// A link loses all messages in one direction.
+    /// Rate per minute of single-link failures, which drop all of the link's messages in one direction.
     pub link: f64,
-    /// A disk is slow for a while.
+    /// Rate per minute at which a disk becomes temporarily slow.
     pub slow_disk: f64,
-    /// A sync fails.
+    /// Rate per minute of fsync failures.
     pub failed_sync: f64,
-    /// A disk becomes full, or has less room than the reserve.
+    /// Rate per minute at which a disk fills up, or its free space falls below the reserve.
     pub disk_full: f64,
-    /// A bit flips in the log of a node that is down.
+    /// Rate per minute of bit flips in the WAL of a node that is down.
     pub rot_log: f64,
-    /// A bit flips in a checkpoint file.
+    /// Rate per minute of bit flips in checkpoint files.
     pub rot_file: f64,
-    /// The key index of a node that is down is lost.
+    /// Rate per minute at which a node loses its key index while it is down.
     pub store_lost: f64,
-    /// A record in the key index of a node that is down is altered, removed or restored.
+    /// Rate per minute at which a record in a node's key index is altered, removed or resurrected while the node is
+    /// down.
     pub store_altered: f64,
-    /// An operator asks a shard's leader to transfer its leadership.
+    /// Rate per minute of leadership transfers requested by an operator.
     pub transfer: f64,
-    /// A leader stands still, and is cut off from the other nodes when it continues, so that it still believes that it
-    /// leads.
+    /// Rate per minute of zombie leaders. A leader is paused, and is partitioned from the other nodes when it resumes,
+    /// so it still considers itself the leader.
     pub zombie: f64,
-    /// The average length of a fault, in microseconds.
+    /// Average duration of a fault, in microseconds.
     pub lasts_micros: u64,
 }
 
 impl Plan {
-    /// The number of a shard's voters at the founding.
+    /// Returns the number of voters that the shard has at bootstrap.
     #[must_use]
     pub fn voters(&self, shard: ShardId) -> usize {
         let most = if shard == META_SHARD { 5 } else { self.replication };
         most.min(self.nodes) as usize
     }
 
-    /// The settings of the logs.
+    /// Returns the WAL settings for the simulated nodes.
     #[must_use]
     pub fn log_settings(&self) -> LogSettings {
         let drawn_spares = [2, 1, 8][(self.seed % 3) as usize];
@@ -265,19 +270,19 @@ impl Plan {
         }
     }
 
-    /// The random stream of one part of the simulator.
+    /// Returns an independent random number generator for the named simulator component, derived from the plan's seed.
     #[must_use]
     pub fn stream(&self, part: &str) -> Rng {
         Rng::with_seed(mix(self.seed, part))
     }
 
-    /// The shortest election timeout, in microseconds.
+    /// Returns the minimum election timeout, in microseconds.
     #[must_use]
     pub fn election_micros(&self) -> u64 {
         self.settings.tick_micros * self.settings.election_ticks
     }
 
-    /// How much too slow a clock may run at most, in parts per million.
+    /// Returns the maximum amount by which a clock can run slow in this run, in parts per million.
     #[must_use]
     pub fn slow_ppm_max(&self) -> u64 {
         let bursts = if self.bursts.change_rates() { TRUE_RATE_PPM - RATE_PPM_MIN } else { 0 };
@@ -286,7 +291,7 @@ impl Plan {
 }
 
 impl FaultSelection {
-    /// Whether the fault with this number takes place.
+    /// Returns whether the fault with the given number should be injected.
     #[must_use]
     pub fn keeps(&self, number: u64) -> bool {
         match self {
@@ -297,13 +302,13 @@ impl FaultSelection {
 }
 
 impl Faults {
-    /// Whether any of these faults happen.
+    /// Returns whether any kind of fault has a nonzero rate.
     #[must_use]
     pub fn happen(&self) -> bool {
         self.kinds().iter().any(|(_, often)| *often > 0.0)
     }
 
-    /// The name of each kind, with its average number in a simulated minute.
+    /// Returns the name of each kind of fault, with its average number of occurrences per simulated minute.
     #[must_use]
     pub fn kinds(&self) -> [(&'static str, f64); 17] {
         [
@@ -328,7 +333,7 @@ impl Faults {
     }
 }
 
-/// A number that depends only on the seed and on the name of a part.
+/// Derives a seed for the named simulator component by hashing its name with the run's seed.
 #[must_use]
 pub fn mix(seed: u64, part: &str) -> u64 {
     xxh3_64_with_seed(part.as_bytes(), seed)

@@ -1,25 +1,28 @@
-//! Runs with backups; see [`crate::simulator::world::backups`]. Ordinary seeds have them only beside
-//! [snapshots](super::snapshots).
+//! Plan parameters for backups; see [`crate::simulator::world::backups`]. Ordinary seeds only take backups if they also
+//! use [snapshots](super::snapshots).
 
 use kv_core::level::Level;
 
 use crate::simulator::plan::Plan;
 
-/// The operator's backups.
+/// Parameters for the backups that simulated operators take during a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backups {
-    /// The number of operators, each of whom takes one backup after the other.
+    /// Number of simulated operators, each of which takes backups sequentially.
     pub operators: usize,
-    /// The longest pause between two of them, in microseconds.
+    /// Maximum pause between two backups by the same operator, in microseconds.
     pub pause_micros_max: u64,
-    /// The longest delay of a step of the cut, in microseconds. One step in fifty takes ten times as long. In the quiet phase each takes this long.
+    /// Maximum delivery delay for a step of the backup cut, in microseconds. For one step in fifty, the maximum is ten
+    /// times higher. In the quiet phase, every step is delayed by exactly this amount.
     pub delay_micros_max: u64,
-    /// Percentage of the cuts in which one shard gets its steps far later than the others instead.
+    /// Percentage of backup cuts in which one shard receives its steps much later than the others. This replaces the
+    /// usual random delays.
     pub lopsided_percent: u32,
 }
 
 impl Plan {
-    /// Adds backups. A third of the runs stays at level 4, where the operator's own steps hold the writes.
+    /// Turns the plan into a run that focuses on backups. A third of these runs stay at feature level 4, where the
+    /// operator's own cut steps pause the writes.
     pub fn aim_at_backups(&mut self) {
         self.add_backups();
         if self.stream("level of backups").u32(..3) == 0 {
@@ -27,8 +30,9 @@ impl Plan {
         }
     }
 
-    /// Three runs in four become short ones with many transactions over shards, moves and splits. The
-    /// others keep all that they have drawn, such as joins, older builds and altered states.
+    /// Adds backup operators to the plan. Three quarters of the runs also become short runs with many cross-shard
+    /// transactions, moves and splits. The rest keep their generated parameters, such as joins, older builds and state
+    /// corruption.
     pub(super) fn add_backups(&mut self) {
         self.disable_cuts();
         let mut rng = self.stream("aimed at backups");

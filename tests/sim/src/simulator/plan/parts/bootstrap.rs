@@ -1,37 +1,37 @@
-//! Runs that begin from empty directories, for a share of the seeds. Their choices are drawn from a random stream of
-//! their own.
+//! Plan parameters for runs that bootstrap the cluster from empty data directories. Only some seeds do this, using a
+//! separate random stream.
 
 use fastrand::Rng;
 
 use crate::simulator::plan::mix;
 
-/// Percentage of seeds that begin from empty directories.
+/// Percentage of seeds that bootstrap the cluster from empty data directories.
 const SHARE_PERCENT: u32 = 30;
 
-/// The choices that such a run adds.
+/// Parameters for simulating cluster bootstrap, and the faults related to it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BootstrapPlan {
-    /// Whether the run begins from empty directories. If not, it begins with a founded cluster, and the other fields
-    /// have no effect.
+    /// Whether the run starts from empty data directories. If false, the cluster is already bootstrapped, and the other
+    /// bootstrap parameters have no effect.
     pub from_empty: bool,
-    /// All nodes start within this time, in microseconds.
+    /// Length of the window in which all nodes first start, in microseconds.
     pub starts_within_micros: u64,
-    /// The number of additional faults while the cluster is founded.
+    /// Number of extra faults to inject during cluster bootstrap.
     pub early_faults: u32,
-    /// The length of the period in which they happen, in microseconds.
+    /// Length of the initial period in which the extra bootstrap faults are injected, in microseconds.
     pub early_micros: u64,
-    /// How many whole disks are lost in a simulated minute after that period.
+    /// Number of disks wiped per simulated minute, after the initial `early_micros` period.
     pub wipe: f64,
-    /// How many nodes are started with wrong settings in a simulated minute after that period.
+    /// Number of nodes started with wrong settings per simulated minute, after the initial `early_micros` period.
     pub otherwise: f64,
-    /// Percentage of writes of the identity file that a crash cuts short.
+    /// Percentage of identity file writes that are interrupted by a crash.
     pub cut_percent: u32,
-    /// How often in a simulated minute a disk is copied, or replaced by its copy.
+    /// Number of times per simulated minute that a disk is copied, or rolled back to its earlier copy.
     pub put_back: f64,
 }
 
 impl BootstrapPlan {
-    /// Draws these choices; most seeds begin with a founded cluster.
+    /// Generates the bootstrap parameters for a seed. Most seeds start with a cluster that is already bootstrapped.
     pub(crate) fn draw(seed: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "founding"));
         if rng.u32(..100) >= SHARE_PERCENT {
@@ -51,7 +51,8 @@ impl BootstrapPlan {
         }
     }
 
-    /// A founding without faults, to which single ones can be added.
+    /// Returns a plan that bootstraps from empty data directories without any faults, so that a test can inject
+    /// individual ones.
     #[must_use]
     pub fn without_faults() -> Self {
         Self { from_empty: true, starts_within_micros: 1, early_micros: 1, ..Self::default() }

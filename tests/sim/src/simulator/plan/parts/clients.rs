@@ -1,26 +1,27 @@
-//! The ways in which clients are awkward, drawn from a random stream of their own for half of the seeds.
+//! Unusual client behaviours. Half of all seeds enable some, using a separate random stream.
 
 use fastrand::Rng;
 use kv_core::{settings::Settings, state::sessions::SessionBounds};
 
 use crate::simulator::plan::mix;
 
-/// The differences from clients that know the cluster's first map and wait patiently.
+/// Unusual behaviours of simulated clients. By default, clients start with the cluster's initial shard map and use the
+/// router's normal timeouts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clients {
-    /// Clients begin with one address and no map, and ask for a map when they need one.
+    /// Whether clients start with a single address and no shard map, and fetch the map on demand.
     pub one_endpoint: bool,
-    /// Clients begin with an old map, in which shards have other owners.
+    /// Whether clients start with an outdated shard map, in which shards have different owners.
     pub old_map: bool,
-    /// Nodes push newer maps with their answers, as on the batch stream.
+    /// Whether nodes push newer shard maps along with their responses, as they do on the batch stream.
     pub pushes: bool,
-    /// Clients wait no longer than this for an answer, in microseconds; 0 for as long as the router says.
+    /// Maximum time that a client waits for a response, in microseconds, or 0 to use the router's timeout.
     pub answer_micros_max: u64,
-    /// The network may hold a request back for up to this long, in microseconds, so that later ones overtake it.
+    /// Maximum time that the network may delay a client request, in microseconds, so that later requests overtake it.
     pub held_micros_max: u64,
-    /// Percentage of requests that are never held back.
+    /// Percentage of client requests that are exempt from the `held_micros_max` delay.
     pub prompt_percent: u32,
-    /// Percentage of writes that begin a new session though the old one is still open.
+    /// Percentage of writes that open a new session although the client's current session is still open.
     pub churn_percent: u32,
 }
 
@@ -42,8 +43,9 @@ impl Clients {
     }
 }
 
-/// Draws small bounds for all sessions of a shard, for a third of the seeds, and for a single session, for a fifth.
-/// They are the same on all nodes. As in production, the bound on a session's open writes also holds for the client.
+/// Randomly lowers the session limits in `settings`: the per-shard limits for a third of the seeds, and the per-session
+/// limits for a fifth. All nodes get the same limits. As in production, clients also respect the limit on a session's
+/// in-flight writes.
 pub(crate) fn draw_session_bounds(seed: u64, mut settings: Settings) -> Settings {
     let mut sizes = Rng::with_seed(mix(seed, "session sizes"));
     if sizes.u32(..5) == 0 {

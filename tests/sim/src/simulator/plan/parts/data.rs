@@ -1,35 +1,38 @@
-//! Scans, watches, expiry, counters, transactions and topics in a run, drawn from a random stream of their own for a third of the
-//! seeds; see [`crate::simulator::world::data`].
+//! Plan parameters for scans, watches, expiry, counters, transactions and topics. A third of all seeds enable them,
+//! using a separate random stream. See [`crate::simulator::world::data`].
 
 use kv_core::settings::Settings;
 
 use crate::simulator::plan::{Faults, Members, Plan, bursts::Burst};
 
-/// The clients' use of these operations.
+/// The simulated workload of scans, watches, expiring keys, counters, transactions and topics.
 #[derive(Clone, Copy, Debug)]
 pub struct Data {
-    /// How many begin in a simulated second, on average.
+    /// Average number of scans, transactions and other data operations started per simulated second.
     pub operations_per_second: u64,
-    /// The number of watches.
+    /// Number of concurrent watches.
     pub watches: usize,
-    /// The longest time to live, in milliseconds.
+    /// Maximum TTL of a key, in milliseconds.
     pub ttl_millis_max: u64,
-    /// Percentage of a watch's responses after which it stops reading, or begins again from its token.
+    /// Percentage of watch responses after which the client either pauses reading or restarts the watch from its token.
     pub interrupted_percent: u32,
-    /// The longest time for which a watch stops reading, in microseconds.
+    /// Maximum time for which a client pauses reading from a watch, in microseconds.
     pub pause_micros_max: u64,
-    /// Percentage of the calls that are transactions over several hash tags.
+    /// Percentage of data operations that are transactions across several hash tags, and so potentially across shards.
     pub spread_percent: u32,
-    /// The number of partitions of a topic. With any, transactions also have increments.
+    /// Number of partitions in the simulated topic, or 0 for no topic. If nonzero, transactions also include
+    /// increments.
     pub partitions: u32,
-    /// The average pause of each of its publishers, in milliseconds. The times of its consumers follow from this.
+    /// Average pause between the messages of each topic publisher, in milliseconds. Consumer timing is derived from
+    /// this value.
     pub publish_millis: u64,
-    /// The average pause of a user who forges the records of another topic, in milliseconds; 0 if there is none.
+    /// Average pause between the writes of the forger, a simulated user who writes arbitrary records into a second
+    /// topic's keys, in milliseconds. 0 disables the forger.
     pub forge_millis: u64,
 }
 
 impl Default for Data {
-    /// Nobody uses them.
+    /// Returns a workload with no data operations, watches or topics.
     fn default() -> Self {
         Self {
             operations_per_second: 0,
@@ -64,11 +67,13 @@ impl Plan {
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
 
-        // Each watch keeps a request waiting. After a split it needs a further one, which a full shard rightly refuses.
+        // Each watch keeps one request waiting. After a split it needs an additional one, which a shard at its limit
+        // would correctly reject.
         self.settings.waiting_requests_max = self.settings.waiting_requests_max.max(self.data.watches + 1);
     }
 
-    /// A quarter of the runs with a topic also have a forger.
+    /// Enables the forger, a simulated user who writes arbitrary records into a topic's keys, in a quarter of the runs
+    /// that have a topic.
     pub(super) fn draw_forger(&mut self) {
         let mut rng = self.stream("forger");
         if self.data.partitions > 0 && rng.u32(..4) == 0 {
@@ -76,16 +81,18 @@ impl Plan {
         }
     }
 
-    /// A run with altered states has no transactions over shards. The simulator hides the answers of such a replica from
-    /// clients, but a leader also answers the steps of transactions, and a wrong answer there changes other shards.
+    /// Disables cross-shard transactions if the run corrupts replica states. The simulator hides a corrupted replica's
+    /// responses from clients, but a leader also responds to two-phase commit steps, and a wrong response there would
+    /// affect other shards.
     fn keep_altered_states_from_spreading(&mut self) {
         if self.divergences.often > 0.0 {
             self.data.spread_percent = 0;
         }
     }
 
-    /// Turns the plan into a short run that consists mostly of these operations, with many watches and splits. In a quarter of
-    /// such runs clocks often jump. In another quarter partitions last longer than a watch may be silent.
+    /// Turns the plan into a short run that focuses on scans, transactions and other data operations, with many watches
+    /// and splits. In a quarter of these runs, clocks jump frequently. Independently, in a quarter of them, network
+    /// partitions last longer than a watch's idle timeout.
     pub fn aim_at_data(&mut self) {
         let mut rng = self.stream("aimed at data");
         self.disable_cuts();
@@ -106,7 +113,8 @@ impl Plan {
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
 
-        // A shard refuses more watches than requests may wait, and those would never start.
+        // A shard rejects watches beyond its limit on waiting requests, so with a low limit some watches would never
+        // start.
         self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
 
         if self.stream("clocks that jump").u32(..4) == 0 {
@@ -123,8 +131,9 @@ impl Plan {
         }
     }
 
-    /// Turns the plan into a short run that consists mostly of transactions over shards. Its clients often send one again
-    /// while the first coordinator still has it, and steps come late, twice or never.
+    /// Turns the plan into a short run that focuses on cross-shard transactions. Clients often retry a transaction
+    /// while the first coordinator is still processing it, and two-phase commit steps are delayed, duplicated or
+    /// dropped.
     pub fn aim_at_transactions(&mut self) {
         self.divergences.often = 0.0;
         self.aim_at_data();

@@ -1,23 +1,25 @@
-//! How often the state of replicas is altered; see [`crate::simulator::world::faults::states::diverged_state`].
+//! Plan parameters for corrupting the state of replicas. See
+//! [`crate::simulator::world::faults::states::diverged_state`].
 
 use fastrand::Rng;
 
 use crate::simulator::plan::{FaultSelection, mix};
 
-/// The choices about altered states.
+/// Parameters for the fault that corrupts a replica's state, so that it diverges from the other replicas.
 #[derive(Clone, Debug, Default)]
 pub struct Divergences {
-    /// The average number in a simulated minute; 0 for none.
+    /// Average number of state corruptions per simulated minute, or 0 to disable them.
     pub often: f64,
-    /// Whether half of the changes hit records of the key index instead of the state in memory.
+    /// Whether half of the corruptions target records in the key index instead of the in-memory state.
     pub trees: bool,
-    /// The changes that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
+    /// Which of the generated state corruptions are actually injected. Shrinking keeps only those that a failing run
+    /// needs.
     pub kept: FaultSelection,
 }
 
 impl Divergences {
-    /// Draws these choices; most seeds have no such changes. They need three replicas, since two can't outvote each
-    /// other.
+    /// Generates the state corruption parameters for a seed. Most seeds have no corruption. It requires at least three
+    /// replicas, because two can't outvote each other.
     pub(crate) fn draw(seed: u64, replicas: u64, has_faults: bool) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "divergence"));
         let is_wanted = rng.u32(..4) == 0 && replicas >= 3 && has_faults;

@@ -1,4 +1,4 @@
-//! How a process makes the indexes of checkpoint files. That may change at each start.
+//! Plan parameters for the indexes of checkpoint files. They may change each time a process starts.
 
 use fastrand::Rng;
 use kv_core::file_tree::{IndexPlan, SECTION_BYTES};
@@ -6,8 +6,8 @@ use kv_core::file_tree::{IndexPlan, SECTION_BYTES};
 use crate::simulator::plan::Plan;
 
 impl Plan {
-    /// The plan of the indexes for a process with this seed. Simulated files are small, so most plans have short sections.
-    /// Some have too little memory for a filter.
+    /// Generates the checkpoint file index settings for a process from its seed. Simulated files are small, so most
+    /// settings use small index sections. Some allow too little memory for a Bloom filter.
     pub(crate) fn indexes(seed: u64) -> IndexPlan {
         let mut rng = Rng::with_seed(seed);
         IndexPlan {

@@ -1,18 +1,20 @@
-//! Runs with read leases. Their clocks stay within the bound that leases need, and all other faults are as ever.
+//! Plan parameters for runs with read leases. Clocks stay within the drift bound that leases require, and all other
+//! faults are unchanged.
 
 use crate::simulator::plan::{
     BootstrapPlan, Data, Faults, Members, Plan,
     bursts::{Burst, Bursts},
 };
 
-/// Percentage of seeds that have leases.
+/// Percentage of seeds that enable read leases.
 const SHARE_PERCENT: u32 = 15;
 
-/// With this drift in both directions one clock runs almost 1.5 times as fast as another.
+/// Maximum clock drift in lease runs, in parts per million. With this drift in opposite directions, one clock runs
+/// almost 1.5 times as fast as another.
 const DRIFT_PPM_MAX: u64 = 199_000;
 
 impl Plan {
-    /// Switches leases on for some seeds.
+    /// Enables read leases for some seeds, and disables the clock faults that leases can't tolerate.
     pub(crate) fn draw_leases(&mut self) {
         if self.stream("leases").u32(..100) < SHARE_PERCENT {
             self.settings.read_lease = true;
@@ -21,8 +23,8 @@ impl Plan {
         }
     }
 
-    /// Turns the plan into a short run in which leaders with leases are deposed again and again, and clocks drift as much as
-    /// they may.
+    /// Turns the plan into a short run that focuses on read leases. Leaders are deposed repeatedly, and clocks drift by
+    /// up to the maximum that leases allow.
     pub fn aim_at_leases(&mut self) {
         let mut rng = self.stream("aimed at leases");
         self.disable_cuts();

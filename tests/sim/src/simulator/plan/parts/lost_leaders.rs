@@ -1,4 +1,4 @@
-//! How often leaders are lost together with the writes that they have just acknowledged; see
+//! Plan parameters for leader failures that lose recently acknowledged async writes. See
 //! [`crate::simulator::world::faults::lost_leaders`].
 
 use fastrand::Rng;
@@ -6,24 +6,23 @@ use kv_core::types::ShardId;
 
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
-/// Percentage of seeds that have such losses.
+/// Percentage of seeds that inject leader losses.
 const SHARE_PERCENT: u32 = 15;
 
-/// The choices about such losses.
+/// Parameters for the fault in which a leader fails and loses the async writes that it just acknowledged.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderLosses {
-    /// The average number in a simulated minute; 0 for none.
+    /// Average number of leader losses per simulated minute, or 0 to disable them.
     pub often: f64,
-    /// The longest time for which a leader is cut off from the other nodes before it is lost, in microseconds.
+    /// Maximum time for which a leader is partitioned from the other nodes before it fails, in microseconds.
     pub cut_micros_max: u64,
-    /// The losses that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
+    /// Which of the generated leader losses are actually injected. Shrinking keeps only those that a failing run needs.
     pub kept: FaultSelection,
 }
 
 impl Plan {
-    /// Draws these choices for some seeds, together with a load under which such a loss matters: few shards, many
-    /// asynchronous writes, impatient clients, and a network between clients and nodes that holds requests back for
-    /// longer than an election takes.
+    /// Enables leader losses for some seeds, along with a workload that makes them matter: few shards, many async
+    /// writes, short client timeouts, and a client network that delays requests for longer than an election takes.
     pub(crate) fn draw_losses(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "lost leaders"));
         if rng.u32(..100) >= SHARE_PERCENT || self.voters(ShardId(1)) < 3 || !self.faults.happen() {

@@ -1,56 +1,61 @@
-//! How the members of the cluster change in a run, drawn from a random stream of its own; see [`crate::simulator::world::members`].
+//! Plan parameters for membership changes and upgrades, generated from a separate random stream. See
+//! [`crate::simulator::world::members`].
 
 use fastrand::Rng;
 use kv_core::{level::Level, settings::Settings};
 
 use crate::simulator::plan::{FaultSelection, Plan, mix};
 
-/// More splits than give way to plans in any run. Each has used up the number of a shard.
+/// A generous upper bound on the number of splits per run that are abandoned in favour of a placement plan. Each
+/// abandoned split uses up a shard id.
 const ABANDONED_SPLITS_MAX: u64 = 64;
 
-/// The choices about builds, and about nodes and replicas that come and go.
+/// Parameters for the builds that nodes run, and for how nodes and replicas are added and removed during a run.
 #[derive(Clone, Debug)]
 pub struct Members {
-    /// The level of the newest build. At level 1, that of release 0.1.0, members never change.
+    /// The feature level of the newest build in the run. At level 1 (release 0.1.0), membership never changes.
     pub level: u32,
-    /// How many founding nodes begin with an older build. If none does, none goes back to one.
+    /// Number of initial members that start with an older build. If 0, no node is ever downgraded.
     pub older: u64,
-    /// How many of those, and of the nodes that go back, have release 0.1.1. The others have 0.1.0.
+    /// Number of nodes whose older build is release 0.1.1 instead of 0.1.0. Applies both to nodes that start with an
+    /// older build and to nodes that are downgraded.
     pub second: u64,
-    /// How many of them have release 0.1.2 instead: none, or all.
+    /// Number of nodes whose older build is release 0.1.2 instead of an earlier release. Either none or all of them.
     pub third: u64,
-    /// How many of those have release 0.1.3 in place of 0.1.2.
+    /// Number of nodes whose older build is release 0.1.3 instead of 0.1.2.
     pub fourth: u64,
-    /// How many nodes get another build in a simulated minute, on average.
+    /// Average number of node upgrades and downgrades per simulated minute.
     pub upgrades: f64,
-    /// Percentage of them that go back to the older build, among those that could.
+    /// Percentage of build changes that are downgrades, among the cases in which a downgrade is possible.
     pub back_percent: u32,
-    /// How many machines join.
+    /// Number of machines that join the cluster during the run.
     pub joins: u64,
-    /// How many of them are further members on the host of a founder, two for each host.
+    /// Number of joining nodes that run on the host of an initial member, at two per host.
     pub hosted: u64,
-    /// How often in a simulated minute an operator asks for other replicas for a shard, on average.
+    /// Average number of replica moves that an operator requests per simulated minute.
     pub moves: f64,
-    /// How often in a simulated minute an operator drains or removes a node, or takes it back, on average.
+    /// Average number of times per simulated minute that an operator drains, removes or reactivates a node.
     pub stands: f64,
-    /// How many shards are split off.
+    /// Number of shard splits that an operator requests.
     pub splits: u64,
-    /// The cluster splits shards by itself until it has so many more than at its founding.
+    /// Number of shards that the cluster may add through automatic splits, beyond its shard count at bootstrap.
     pub own_splits: u64,
-    /// How often in a simulated minute an operator changes the users, on average.
+    /// Average number of changes that an operator makes to the user table per simulated minute.
     pub users: f64,
-    /// How often in a simulated minute an operator changes a setting of the cluster, on average.
+    /// Average number of changes that an operator makes to the cluster settings per simulated minute.
     pub settings: f64,
-    /// Whether each founder names a zone, which the operator may choose for the leaders. Clients then draw one too.
+    /// Whether each initial member is in a zone, which the operator can select as the leader zone. If so, each client
+    /// also gets a random zone.
     pub has_zones: bool,
-    /// How many nodes in a row share such a zone.
+    /// Number of consecutively numbered nodes that share a zone.
     pub zone_nodes: u64,
-    /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
+    /// Which of the generated operator commands are actually issued. Shrinking keeps only those that a failing run
+    /// needs.
     pub kept: FaultSelection,
 }
 
 impl Default for Members {
-    /// All nodes have the newest build, and none comes or goes.
+    /// Returns parameters in which all nodes run the newest build and membership never changes.
     fn default() -> Self {
         Self {
             level: Level::NEWEST.0,
@@ -76,8 +81,8 @@ impl Default for Members {
 }
 
 impl Members {
-    /// Draws these choices. A third of all seeds has several builds; most of the others have nodes and replicas that come
-    /// and go from the beginning.
+    /// Generates the membership parameters for a seed. A third of all seeds run mixed builds. Most of the others add
+    /// and remove nodes and replicas from the start.
     pub(crate) fn draw(seed: u64, nodes: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "members"));
         let is_mixed = rng.u32(..3) == 0;
@@ -113,13 +118,13 @@ impl Members {
         }
     }
 
-    /// Whether members change in this run, so that the groups of shards do.
+    /// Returns whether this run has joins, moves, splits or other operations that change the membership of Raft groups.
     #[must_use]
     pub fn change(&self) -> bool {
         self.joins > 0 || self.moves + self.stands + self.settings > 0.0 || self.splits > 0 || self.own_splits > 0
     }
 
-    /// The older build of the founder with this number.
+    /// Returns the feature level of the older build that the given initial member starts with or is downgraded to.
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
         let build = match node {
@@ -131,7 +136,7 @@ impl Members {
         build.min(self.newest())
     }
 
-    /// The newest build.
+    /// Returns the feature level of the newest build in the run.
     #[must_use]
     pub fn newest(&self) -> Level {
         Level(self.level)
@@ -139,27 +144,28 @@ impl Members {
 }
 
 impl Plan {
-    /// The number of machines: those of the founding members, and those that join.
+    /// Returns the total number of machines in the run, both initial members and nodes that join later.
     #[must_use]
     pub fn machines(&self) -> u64 {
         self.nodes + self.members.joins
     }
 
-    /// The highest level by which founders choose the layout. The checks need that in advance, so it must not depend on
-    /// whether upgrades come first.
+    /// Returns the highest feature level that the initial members may use to choose the shard layout. The checkers need
+    /// the layout in advance, so it must not depend on whether nodes are upgraded before bootstrap.
     pub(crate) fn bootstrap_level(&self) -> Level {
         if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
     }
 
-    /// The highest number that a shard can get.
+    /// Returns the highest shard id that can occur in this run.
     #[must_use]
     pub fn shards_max(&self) -> u64 {
         let given_up = if self.members.own_splits > 0 { ABANDONED_SPLITS_MAX } else { 0 };
-        // A recovery gives a new number to a lost shard that no map has named.
+        // Requested splits count twice, because a recovery assigns a new id to a lost shard that no shard map has
+        // listed.
         self.shards + 2 * self.members.splits + self.members.own_splits + given_up
     }
 
-    /// The settings of a node with this build.
+    /// Returns the settings for a node whose build has the given feature level.
     #[must_use]
     pub fn node_settings(&self, level: Level) -> Settings {
         let shards_max = (self.shards + self.members.own_splits) as usize;
@@ -167,7 +173,8 @@ impl Plan {
         Settings { level, shards_max, read_lease, ..self.settings.clone() }
     }
 
-    /// Draws the size and the number of shards at which the cluster splits, and the rate of moves.
+    /// Generates the thresholds for automatic splits (shard size and shards per node), and the rate limit for replica
+    /// moves.
     pub(crate) fn draw_growth(&mut self) {
         let mut rng = self.stream("growth");
         let bytes_of_a_shard = self.workload.keys * (10 + self.workload.value_bytes_max as u64 / 2) / self.shards;
@@ -177,8 +184,9 @@ impl Plan {
     }
 }
 
-/// Draws for how long all nodes must have run a new build before the cluster's level is raised, and the length of the
-/// minutes in which the cluster counts how long a node is silent. Both are much shorter than in production.
+/// Generates two durations, in ticks: how long all nodes must run a new build before the cluster's feature level is
+/// raised, and the length of the "minute" in which the cluster measures how long a node is unresponsive. Both are
+/// usually much shorter than in production.
 pub(crate) fn draw_membership_timeouts(seed: u64) -> (u64, u64) {
     let mut rng = Rng::with_seed(mix(seed, "patience"));
     ([2, 40, 200][rng.usize(..3)], [20, 100, 1_200][rng.usize(..3)])
