@@ -4,7 +4,7 @@
 //! channel of its own, because a node can have hundreds of thousands of them.
 //!
 //! Invariant: the responses buffered for one reader are limited to [`BACKLOG_BYTES_MAX`], and count as unread responses
-//! of its connection. Any further response is dropped, and its poll is resent once the reader has caught up to it. A
+//! of its connection. Any additional response is dropped, and its poll is resent once the reader has caught up to it. A
 //! large response is also dropped and retried while the port is low on memory, but at most [`DEFERRALS_MAX`] times,
 //! because the shortage may be caused by clients that never read.
 //!
@@ -299,7 +299,7 @@ impl Poll {
         self.after.is_some() && self.unlisted.is_none()
     }
 
-    /// Returns how long to wait before resending this poll after its response was dropped for lack of memory.
+    /// Returns how long to wait before resending this poll after its response was dropped because memory was low.
     pub(crate) fn retry_delay(&self) -> Duration {
         if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
