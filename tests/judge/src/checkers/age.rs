@@ -1,9 +1,10 @@
-//! A read that may be old is no older than its answer says, nor than its caller asked for.
+//! Checks bounded staleness: a stale or bounded read is no older than its response reports, and no older than the
+//! client allowed.
 //!
-//! The age of an answer reaches back from the call to some moment. The state must hold every change of the shard that
-//! any client was told of before that moment, since only committed changes are told. This is judged by the shard's
-//! revision, which covers all of its keys. Whether the entry itself was current at such a moment is judged with the
-//! order of each key ([`super::order`]).
+//! The reported age, subtracted from the time of the call, gives a point in time. The state that was read must include
+//! every change to the shard that any client observed before that point, since clients only observe committed changes.
+//! This is checked with the shard's revision, which covers all of its keys. Whether the returned entry itself was
+//! current within that period is checked by the per-key linearizability search ([`super::order`]).
 
 use kv_core::types::Revision;
 
@@ -13,13 +14,13 @@ use crate::{
     history::{Answer, Call, Consistency, Operation, index::Index, run::Settings},
 };
 
-/// Judges all reads that may be old.
+/// Checks the reported age of every stale or bounded read.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> Status {
     let group = |place: usize| index.key_of[place].map(|key| index.group_of[key]);
 
-    // For each group the times at which the highest known revision grew, with the revision and the operation. Both
-    // ascend.
+    // For each group of keys, the times at which the highest observed revision increased, with that revision and the
+    // operation. Both times and revisions are ascending.
     let mut told: Vec<Vec<(u64, Revision, usize)>> = vec![Vec::new(); index.groups];
     let mut answers: Vec<_> = operations
         .iter()
@@ -61,8 +62,8 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
             oldest_micros = oldest_micros.max(*age_micros);
         }
 
-        // The state is no older than `since`, so it must hold each revision of the shard that a client knew before
-        // then.
+        // The state is no older than `since`, so it must include every revision of the shard that a client observed
+        // before then.
         let since = operation.invoked.micros.saturating_sub(settings.age_micros(*age_micros));
         let (Some(at), Some(group)) = (at, group(place)) else { continue };
         let before = told[group].partition_point(|(micros, ..)| *micros < since);

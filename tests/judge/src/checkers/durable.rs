@@ -1,11 +1,14 @@
-//! The async writes that may be lost, and the answers of `wait_durable` about them.
+//! Checks which async writes were lost, and whether `wait_durable` reported that correctly.
 //!
-//! A token names a place in the log of the leader that acknowledged the write. If that place is committed otherwise, so
-//! is every later place of that leader's term. So the writes that it acknowledged are lost from some index on, and none
-//! before it. Their number that is not committed yet is bounded. Conversely, a place that is kept keeps all earlier
-//! places of that leader: [`known_durable_writes`] returns the writes that are known by this, for the search for an order.
+//! A write's token identifies a position in the Raft log of the leader that acknowledged it. If a different entry is
+//! committed at that position, the same is true for all later positions of that leader's term. So the writes that a
+//! leader acknowledged are lost from some index onwards, and none before it. The number of acknowledged but uncommitted
+//! writes is bounded. Conversely, if a position is durable, so are all earlier positions of that leader.
+//! [`known_durable_writes`] returns the writes that are known to be durable for this reason, for use in the
+//! linearizability search.
 //!
-//! For all terms together: a shard has one log, so a place is committed once, and terms never fall as the index rises.
+//! Across terms, a shard has a single log, so each index is committed only once and terms never decrease as the index
+//! increases.
 
 use std::{
     cmp::Reverse,
@@ -17,18 +20,19 @@ use kv_core::types::{LogIndex, ShardId, Term, Token};
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Durability, Name, Operation, Previous, index::token_of, run::Settings};
 
-/// The facts about one leader's term.
+/// What the history reveals about the writes that a shard's leader acknowledged in one term.
 #[derive(Default)]
 struct TermFacts {
-    /// The first place that is known to be lost, and the operation that was told so.
+    /// The lowest log index known to be lost, with the operation that reported the loss.
     first_lost: Option<(LogIndex, usize)>,
-    /// The places that are known to be kept, and the operations that were told so.
+    /// The log indexes known to be durable, each with the operation that showed it.
     kept: Vec<(LogIndex, usize)>,
-    /// The places of async writes that it acknowledged, sorted later.
+    /// The log indexes of the async writes that the leader acknowledged, each with its operation. Initially unsorted.
     accepted: Vec<(LogIndex, usize)>,
 }
 
-/// Judges the suffix, and `wait_durable`.
+/// Checks that only a bounded suffix of each leader's async writes was lost, and that the responses of `wait_durable`
+/// are consistent. Returns the two results in that order.
 #[must_use]
 pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) {
     let (reported, contradiction) = durability_answers(operations);
@@ -54,8 +58,8 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
     (check_lost_suffix(operations, terms, settings), truth)
 }
 
-/// The first answer of `wait_durable` for each token with its operation, and two contradicting answers for one token,
-/// if there are any.
+/// The first definite `wait_durable` response for each token with its operation's index, and the indexes of two
+/// contradictory responses for the same token, if any.
 type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
 fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
@@ -108,7 +112,7 @@ fn facts_by_term(
         }
     }
 
-    // An early write whose value somebody saw was kept, whether or not its client asked.
+    // An async write whose value was observed is durable, whether or not its client called `wait_durable`.
     for (place, operation) in operations.iter().enumerate() {
         let seen = match operation.answer() {
             Some(Answer::Read { entry: Some(seen), .. } | Answer::Written { previous: Previous::Entry(seen), .. }) => {
@@ -124,8 +128,8 @@ fn facts_by_term(
     terms
 }
 
-/// Async writes whose place is known to be kept. Each comes with the first operation that was told so, which may
-/// concern a later place of the same leader.
+/// Finds the async writes that are known to be durable. Maps the index of each such operation to the index of the first
+/// operation that showed this, possibly by confirming a later log position of the same leader.
 #[must_use]
 pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();
@@ -144,7 +148,8 @@ pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     kept
 }
 
-/// Two places of one shard that can't both be committed as clients were told.
+/// Returns a violation if clients observed two committed positions that can't both be in one shard's log: the same
+/// index in two terms, or a higher index in a lower term.
 fn find_log_conflict(operations: &[Operation], terms: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
     let kept = terms.iter().flat_map(|((shard, term), term_facts)| {
         term_facts.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
@@ -177,7 +182,7 @@ fn check_lost_suffix(
         accepted += term_facts.accepted.len();
         let Some((first, lost)) = term_facts.first_lost else { continue };
 
-        // Of the operations that show the highest kept index, the report names the earliest.
+        // Of the operations that show the highest durable index, report the earliest.
         let last_kept = term_facts.kept.iter().copied().max_by_key(|(kept, by)| (*kept, Reverse(*by)));
         if let Some((kept, by)) = last_kept.filter(|(kept, _)| *kept > first) {
             let why = format!(

@@ -1,10 +1,10 @@
-//! Operations in words for people: request and answer.
+//! Formats requests and responses as human-readable text.
 
 use kv_core::{command::Condition, error::Outcome};
 
 use crate::history::{Answer, Call, Consistency, Durability, Mode, Operation, Previous};
 
-/// The request.
+/// Formats a request as human-readable text.
 #[must_use]
 pub fn call(call: &Call) -> String {
     match call {
@@ -32,7 +32,7 @@ pub fn call(call: &Call) -> String {
     }
 }
 
-/// The answer.
+/// Formats an operation's response as human-readable text.
 #[must_use]
 pub fn answer(operation: &Operation) -> String {
     match operation.answer() {
@@ -72,7 +72,7 @@ pub fn answer(operation: &Operation) -> String {
     }
 }
 
-/// A span of time as people write it.
+/// Formats a duration given in microseconds, using a suitable unit.
 #[must_use]
 pub fn span(micros: u64) -> String {
     match micros {
@@ -82,7 +82,7 @@ pub fn span(micros: u64) -> String {
     }
 }
 
-/// A number with separated thousands.
+/// Formats a number with commas as thousands separators.
 #[must_use]
 pub fn number(number: impl ToString) -> String {
     let digits = number.to_string();
@@ -96,7 +96,7 @@ pub fn number(number: impl ToString) -> String {
     out
 }
 
-/// A number with its noun, whose plural ends in "s".
+/// Formats a count followed by `noun`, which is pluralized with an "s" unless the count is 1.
 #[must_use]
 pub fn counted(count: impl ToString, noun: &str) -> String {
     let count = number(count);
@@ -104,7 +104,7 @@ pub fn counted(count: impl ToString, noun: &str) -> String {
     format!("{count} {noun}{ending}")
 }
 
-/// Introduces the few operations that prove a violation.
+/// Returns the sentence that introduces a counterexample of `few` out of `all` operations.
 #[must_use]
 pub fn counterexample_intro(few: usize, all: usize, of_key: &str) -> String {
     let (these, are) = if few == 1 { ("This", "is") } else { ("These", "are") };

@@ -1,7 +1,8 @@
-//! Makes up a run: clients in a closed loop on a store that keeps every promise, and faults. It serves to measure the
-//! judges and to show a page.
+//! Generates a synthetic run, with closed-loop clients, a store that upholds every guarantee, and fault events. It is
+//! used to benchmark the checkers and to demonstrate the report page.
 //!
-//! Some writes have an unknown outcome. Half of those take effect, some of them after their caller had its answer.
+//! Some writes have an unknown outcome. Half of those take effect, in some cases after their client received the
+//! response.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -16,24 +17,24 @@ use crate::history::{
     run::{Run, RunEvent, RunEventData, RunMetadata},
 };
 
-/// The size of a made-up run.
+/// The parameters of a synthetic run.
 #[derive(Clone, Copy, Debug)]
 pub struct RunParams {
-    /// Operations.
+    /// Total number of operations to generate.
     pub operations: u64,
-    /// Clients, each with one operation open.
+    /// Number of clients, each with one operation in flight at a time.
     pub clients: u64,
-    /// Keys, written and read alike often.
+    /// Number of keys. Operations choose among them uniformly.
     pub keys: u64,
-    /// How many of 100 writes have an unknown outcome.
+    /// Percentage of writes that have an unknown outcome.
     pub unknown_percent: u64,
-    /// The seed.
+    /// The seed for the random number generator.
     pub seed: u64,
 }
 
 const SHARDS: u64 = 12;
 const LATENCY_MICROS: std::ops::Range<u64> = 400..4_000;
-/// How long a caller waits for an answer that never comes.
+/// How long a simulated client waits before an operation times out, in microseconds.
 const DEADLINE_MICROS: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,11 +58,11 @@ struct Store {
     rng: fastrand::Rng,
     held: Vec<Option<ObservedEntry>>,
     revisions: Vec<u64>,
-    /// The last index of each shard's log. Places follow the order of effects.
+    /// The last log index of each shard. Indexes are assigned in the order in which writes take effect.
     indexes: Vec<u64>,
 }
 
-/// Makes a run up.
+/// Generates a synthetic run with the given parameters.
 #[must_use]
 pub fn run(shape: RunParams) -> Run {
     let mut store = Store {
@@ -92,7 +93,7 @@ pub fn run(shape: RunParams) -> Run {
                 let is_unknown = matches!(call, Call::Write { .. }) && store.rng.u64(0..100) < shape.unknown_percent;
                 let takes_effect = !is_unknown || store.rng.bool();
                 let until = if is_unknown { DEADLINE_MICROS } else { store.rng.u64(LATENCY_MICROS) };
-                // A write of unknown outcome may take effect after its caller gave up.
+                // A write with an unknown outcome may take effect after its client timed out.
                 let effect = if is_unknown { store.rng.u64(0..2 * until) } else { store.rng.u64(0..until) };
                 queue.push(Reverse((micros + effect, ScheduledEvent::Effect(opens.len()))));
                 queue.push(Reverse((micros + until, ScheduledEvent::Answer(opens.len()))));
@@ -138,7 +139,7 @@ fn key_number(call: &Call) -> usize {
     call.key().and_then(|key| key.as_str()[1..].parse().ok()).unwrap_or_default()
 }
 
-/// Faults and changes of leaders for the page. They do not affect the store.
+/// Generates fault and leader change events for the report page. They have no effect on the simulated store.
 fn events(until_micros: u64, rng: &mut fastrand::Rng) -> Vec<RunEvent> {
     let mut events = Vec::new();
     for shard in 1..=SHARDS {
@@ -174,7 +175,7 @@ impl Store {
             15..17 => Call::Write { key, value: value(), condition, return_previous: false, mode: Mode::Async },
             17 => Call::Write { key, value: value(), condition, return_previous: true, mode },
             18 => {
-                // The revision that the caller last saw, which may be outdated.
+                // The key's revision at the time of the call, which may be outdated when the write takes effect.
                 let held = self.held[place].as_ref().map_or(Revision(0), |seen| seen.revision);
                 let condition = if self.rng.bool() { Condition::RevisionIs(held) } else { Condition::Absent };
                 Call::Write { key, value: value(), condition, return_previous: false, mode }

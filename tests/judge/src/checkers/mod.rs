@@ -1,28 +1,28 @@
-//! Judges saved runs: every promise that clients can hold the store to, checked against their answers.
+//! Checks recorded runs: verifies every guarantee that clients can rely on against the responses they received.
 //!
-//! The checks of kv-sim's `invariants` look into the nodes of a simulation. These have only a history, which real processes
-//! or another store made. So "held" means that *these* answers can be explained, and not that there is no fault.
-//! [`judge`] returns a [`Finding`] for each [`Guarantee`]:
+//! The checks in kv-sim's `invariants` inspect the internal state of simulated nodes. The checkers here only have a
+//! client-side history, which may come from real processes or from another store. So "held" means that *these*
+//! responses are consistent with a guarantee, not that the store has no bugs. [`judge`] returns a [`Finding`] for each
+//! [`Guarantee`]:
 //!
-//! | Promise | File |
+//! | Guarantee | Module |
 //! |---|---|
-//! | One order explains the answers of each key | [`order`] |
-//! | Revisions grow, and stand for one entry each | [`revisions`] |
-//! | A key never goes back for readers who ask for the latest | [`revisions`] |
-//! | A write takes effect at most once, and not at all if it was refused | [`once`] |
-//! | Acknowledged writes are there in the end | [`present`] |
-//! | Of async writes only a suffix of what a leader acknowledged is lost, within the bound | [`durable`] |
-//! | `wait_durable` tells the truth | [`durable`] |
-//! | A read is no older than it says, and than was asked | [`age`] |
-//! | A list loses and doubles nothing, a counter counts | [`values`] |
+//! | Each key is linearizable | [`order`] |
+//! | Revisions increase, and each identifies one entry | [`revisions`] |
+//! | Linearizable reads of a key never go back in time | [`revisions`] |
+//! | A write takes effect at most once, and never if it was rejected | [`once`] |
+//! | Acknowledged writes are present at the end of the run | [`present`] |
+//! | Only a bounded suffix of the async writes that a leader acknowledged is lost | [`durable`] |
+//! | `wait_durable` reports correctly whether a write survived | [`durable`] |
+//! | A read is no older than it reports or than the client allowed | [`age`] |
+//! | Lists and counters contain each update exactly once | [`values`] |
 //! | Transactions on lists are strictly serializable | [`appends`] |
 //!
-//! Histories of registers from other stores are judged by [`register`], and reads of several keys at one moment
-//! by [`cycles`].
+//! Register histories from other stores are checked by [`register`], and atomic reads of several keys by [`cycles`].
 //!
-//! A broken promise is shown by the smallest set of operations that proves it. If a search is given up, its promise is
-//! *undecided*. An undecided run has not passed, and neither has a run without any answer. Judging a million operations
-//! takes a few seconds.
+//! A violation is reported with the smallest set of operations that demonstrates it. If a search hits its step limit,
+//! the guarantee is *undecided*. An undecided run doesn't pass, and neither does a run without any responses. Checking
+//! a million operations takes a few seconds.
 
 pub mod age;
 pub mod appends;
@@ -45,103 +45,106 @@ use crate::history::{
     run::{Run, RunEventData},
 };
 
-/// The result of judging a run.
+/// The results of checking a run against all guarantees.
 #[derive(Clone, Debug, Default)]
 pub struct CheckResults {
-    /// One for each promise, in the order of the table. That of transactions is there only if the run has any.
+    /// One finding per guarantee, in the order of the `Guarantee` variants. Serializability is only included if the run
+    /// has transactions, and the other guarantees are omitted if it has nothing but transactions.
     pub findings: Vec<Finding>,
 }
 
-/// A promise and whether it was held.
+/// The result of checking one guarantee.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The promise.
+    /// The guarantee that was checked.
     pub guarantee: Guarantee,
-    /// Its status.
+    /// Whether the guarantee held, was violated, or could not be checked.
     pub status: Status,
 }
 
-/// A promise of the store, in words that a caller would use.
+/// A guarantee that the store makes to its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
-    /// Linearizability of each key.
+    /// Each key is linearizable.
     Order,
-    /// Revisions grow.
+    /// Each change to a shard gets a new, higher revision.
     Revisions,
-    /// Reads don't go back.
+    /// Monotonic reads: a linearizable read never returns an older value than an earlier read.
     Forward,
-    /// At most once.
+    /// A write takes effect at most once, and never if it was rejected.
     Once,
-    /// Nothing acknowledged is lost.
+    /// No committed write is lost.
     Present,
-    /// Only a bounded suffix of async writes is lost.
+    /// A failing leader loses only a bounded suffix of the async writes it acknowledged.
     Suffix,
-    /// `wait_durable`.
+    /// `wait_durable` reports correctly whether a write survived.
     Durable,
-    /// Age of reads that may be old.
+    /// Bounded staleness: a read is no older than it reports or than the client allowed.
     Age,
-    /// Lists and counters.
+    /// No lost updates: lists and counters contain each update exactly once.
     Values,
-    /// Strict serializability of transactions.
+    /// Transactions are strictly serializable.
     Serializable,
 }
 
-/// The status of a promise.
+/// The result of checking a guarantee against a history.
 #[derive(Clone, Debug)]
 pub enum Status {
-    /// It was held. The text says how much was checked.
+    /// The guarantee held. The text summarizes how much was checked.
     Held(String),
-    /// Nothing in the history asks for it, for this reason.
+    /// The history contains nothing to which the guarantee applies. The text says why.
     NotApplicable(&'static str),
-    /// It can't be decided, for this reason.
+    /// The checker could not determine whether the guarantee held. The text says why.
     Undecided(String),
-    /// It was broken.
+    /// The guarantee was violated, as the counterexample shows.
     Violated(Counterexample),
 }
 
-/// How a promise was broken.
+/// The evidence that a guarantee was violated.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// The reason why this is impossible, in words.
+    /// A human-readable explanation of the violation.
     pub reason: String,
-    /// The key that it concerns.
+    /// The key that the violation concerns, if any.
     pub key: Option<Name>,
-    /// The operations that prove it, in the order of their calls. None of them can be left out.
+    /// A minimal set of operations that demonstrates the violation, in invocation order.
     pub operations: Vec<Operation>,
-    /// How many operations were searched.
+    /// Total number of operations from which the counterexample was extracted.
     pub searched_count: usize,
-    /// The proof, if it consists of transactions instead of operations.
+    /// The transaction anomaly, if the evidence consists of transactions instead of single operations.
     pub anomaly: Option<Box<appends::Anomaly>>,
 }
 
-/// The verdict on the whole.
+/// The overall result of checking a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// No promise was broken, none is undecided, and something was judged.
+    /// At least one guarantee was checked, and none was violated or undecided.
     Ok,
-    /// A promise was broken.
+    /// At least one guarantee was violated.
     Violated,
-    /// No promise is known to be broken, and some are undecided or there was nothing to judge.
+    /// No violation was found, but some guarantee is undecided or there was nothing to check.
     Undecided,
 }
 
-/// Judges a run by all promises.
+/// Checks a run against all guarantees.
 #[must_use]
 pub fn judge(run: &Run) -> CheckResults {
     let index = Index::of(&run.history);
-    // Keys that one shard answered before its split have revisions of two shards afterwards.
+    // After a split, keys that used to share a shard have revisions from two different shards, so they can't be
+    // compared.
     judge_with_index(run, &if has_split(run) { index.without_shards() } else { index })
 }
 
-/// Whether an answer or an event names a shard that the cluster did not have when the run began.
+/// Returns whether a shard was split during the run, meaning that a response or event mentions a shard that didn't
+/// exist at the start.
 fn has_split(run: &Run) -> bool {
     let is_new = |shard: u64| run.about.shards > 0 && shard > run.about.shards;
     run.history.operations().iter().filter_map(reported_shard).any(|shard| is_new(shard.0))
         || run.events.iter().any(|event| matches!(event.what, RunEventData::Leader { shard, .. } if is_new(shard)))
 }
 
-/// Judges a run with an index that may know the shards of more keys than the answers tell. The promises about a shard
-/// are then judged over all of its keys.
+/// Checks a run using a caller-supplied index, which may know the shards of more keys than the responses reveal.
+/// Per-shard guarantees are then checked across all keys of each shard.
 #[must_use]
 pub fn judge_with_index(run: &Run, index: &Index) -> CheckResults {
     let mut findings = Vec::new();
@@ -162,7 +165,7 @@ fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
 
     let (order, once, suffix) = match once::Puts::of(operations) {
         Ok(puts) => (order::judge(operations, index, settings), once::judge(operations, puts), suffix),
-        // Without unique values the judges that identify a write by its value can't work.
+        // Checkers that identify a write by its value can't work unless values are unique.
         Err(why) => {
             let undecided = || Status::Undecided(why.clone());
             let suffix = if matches!(suffix, Status::Violated(_)) { undecided() } else { suffix };
@@ -185,7 +188,7 @@ fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
 }
 
 impl CheckResults {
-    /// The verdict on the whole.
+    /// Returns the overall result across all guarantees.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let any = |is: fn(&Status) -> bool| self.findings.iter().any(|finding| is(&finding.status));
@@ -200,7 +203,7 @@ impl CheckResults {
         }
     }
 
-    /// The broken promises.
+    /// Iterates over the violated guarantees and their counterexamples.
     pub fn violations(&self) -> impl Iterator<Item = (Guarantee, &Counterexample)> {
         self.findings.iter().filter_map(|finding| match &finding.status {
             Status::Violated(violated) => Some((finding.guarantee, violated)),
@@ -210,13 +213,13 @@ impl CheckResults {
 }
 
 impl Guarantee {
-    /// Its usual term.
+    /// Returns the guarantee's conventional name, such as `linearizability`.
     #[must_use]
     pub fn term(self) -> &'static str {
         self.description().split(':').next().unwrap_or_default()
     }
 
-    /// Its usual term, and after a colon what that means.
+    /// Returns the guarantee's conventional name, followed by a colon and a short explanation.
     #[must_use]
     pub fn description(self) -> &'static str {
         match self {
@@ -237,7 +240,7 @@ impl Guarantee {
 }
 
 impl Status {
-    /// A violation by these operations, sorted by their calls.
+    /// Creates a violation whose counterexample consists of `operations`, sorted in invocation order.
     #[must_use]
     pub fn violated(reason: String, operations: &[&Operation], searched_count: usize) -> Self {
         let mut operations: Vec<_> = operations.iter().map(|operation| (*operation).clone()).collect();

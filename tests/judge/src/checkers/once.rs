@@ -1,8 +1,9 @@
-//! A write takes effect at most once, and never if it was refused. Every value that is read was written.
+//! Checks that a write takes effect at most once, and never if it was rejected, and that every value read was actually
+//! written.
 //!
-//! Every value is written by one operation, so a read identifies the write that took effect. That write must have one
-//! revision, and its caller must not have been told that it failed. Any read of a value that no client wrote breaks the
-//! promise too.
+//! Each value is written by only one operation, so a read identifies the write it observed. That write must have a
+//! single revision, and must not have been reported to its client as failed. A read of a value that no client wrote is
+//! also a violation.
 
 use std::collections::HashMap;
 
@@ -11,21 +12,22 @@ use kv_core::{error::Outcome, types::Revision};
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous, Stamp, index::token_of};
 
-/// A put, and the first operation that saw it with its revision.
+/// A put's index in the history, and the revision at which its value was first observed, with the observing operation.
 struct Put {
     place: usize,
     seen: Option<(Revision, usize)>,
 }
 
-/// All puts of a history by their values.
+/// All puts in a history, indexed by the value they wrote.
 #[derive(Default)]
 pub struct Puts<'a>(HashMap<&'a Name, Put>);
 
 impl<'a> Puts<'a> {
-    /// The puts of these operations.
+    /// Indexes the puts in `operations` by value.
     ///
     /// # Errors
-    /// Two operations that write the same value, in words. Then a read does not identify its write.
+    /// Fails with a description if two operations write the same value, since a read then doesn't identify the write it
+    /// observed.
     pub fn of(operations: &'a [Operation]) -> Result<Self, String> {
         let mut puts: HashMap<&Name, Put> = HashMap::with_capacity(operations.len() / 2);
         for (place, operation) in operations.iter().enumerate() {
@@ -45,7 +47,8 @@ impl<'a> Puts<'a> {
     }
 }
 
-/// Judges all values that were read, and the session numbers of writes.
+/// Checks that every observed value comes from a write that took effect exactly once, and that no two writes share a
+/// session sequence number.
 #[must_use]
 pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
     if let Some(broken) = find_reused_session_number(operations) {
@@ -76,7 +79,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
             return Status::violated(why, &[writer, asked, operation], operations.len());
         }
 
-        // Each put has a value of its own, so one value at two revisions means that the put was applied twice.
+        // Each put has a unique value, so the same value at two revisions means that the put was applied twice.
         let (first, by) = *put.seen.get_or_insert((seen.revision, place));
         if first != seen.revision {
             let why =
@@ -102,7 +105,7 @@ fn lost_token(operation: &Operation) -> Option<kv_core::types::Token> {
     }
 }
 
-/// The entry that an answer shows.
+/// Returns the entry that an operation observed: the result of a read, or the previous entry returned by a write.
 fn seen_by(operation: &Operation) -> Option<&ObservedEntry> {
     match operation.answer()? {
         Answer::Read { entry, .. } => entry.as_ref(),
@@ -111,8 +114,8 @@ fn seen_by(operation: &Operation) -> Option<&ObservedEntry> {
     }
 }
 
-/// Two writes under one session number: the server would take the second for a retry of the first, and the second would
-/// be lost.
+/// Returns a violation if two writes were sent with the same session and sequence number. The server would treat the
+/// second as a retry of the first, so the second would be lost.
 fn find_reused_session_number(operations: &[Operation]) -> Option<Status> {
     let mut stamps: Vec<(Stamp, usize)> = Vec::new();
     for (place, operation) in operations.iter().enumerate() {

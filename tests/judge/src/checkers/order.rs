@@ -1,8 +1,9 @@
-//! One order explains the answers of each key: linearizability, by the search of [`crate::consistency::linearizability`].
+//! Checks that each key is linearizable, using the search in [`crate::consistency::linearizability`].
 //!
-//! Each key is judged by itself, which is sound since linearizability is local. One fact of other keys is used: an
-//! async write must have taken effect if its leader's log is known to be kept up to its place. The steps of a search
-//! are bounded. If many writes of unknown outcome hit one key, there may be too many orders to try.
+//! Each key is checked independently, which is sound because linearizability is a local property. Only one fact from
+//! other keys is used: an async write must have taken effect if its leader's log is known to be durable up to the
+//! write's position. The search has a step limit, because many writes with an unknown outcome on one key can produce
+//! too many orders to try.
 
 use super::{Counterexample, Status, durable, formatting::counted};
 use crate::{
@@ -14,21 +15,22 @@ use crate::{
     },
 };
 
-/// Steps after which the search for one key's order is given up. A step takes about 100 ns, and 50 bytes until the key
-/// is done.
+/// Maximum number of steps in the linearizability search for one key. A step takes about 100 ns, and uses 50 bytes
+/// until the key is finished.
 pub const STEPS_MAX: u64 = 5_000_000;
-/// The same after [`UNDECIDED_KEYS_MAX`] keys were given up. The run has failed by then, so the other keys get less time.
+/// The per-key step limit that applies once the search has hit its limit for [`UNDECIDED_KEYS_MAX`] keys. The run has
+/// already failed by then, so the remaining keys get less time.
 pub const REDUCED_STEPS_MAX: u64 = 100_000;
-/// How many keys are given up before the others are searched for a shorter time.
+/// Number of keys that may hit the full step limit before the limit is reduced for the remaining keys.
 pub const UNDECIDED_KEYS_MAX: usize = 4;
 
-/// Judges every key.
+/// Checks that every key is linearizable, using the default step limit.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> Status {
     judge_within(operations, index, settings, STEPS_MAX)
 }
 
-/// Judges every key with this number of steps for each.
+/// Checks that every key is linearizable, with a limit of `steps_max` search steps per key.
 #[must_use]
 pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings, steps_max: u64) -> Status {
     if !operations.iter().any(|operation| operation.call.key().is_some() && is_informative(operation)) {
@@ -67,8 +69,8 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
     ))
 }
 
-/// An operation as the search takes it: ages are converted to the history's clock, and fields that the search ignores
-/// are left out.
+/// Prepares an operation for the linearizability search: converts a read's age to the history's clock, and drops the
+/// fields that the search ignores.
 fn normalized(operation: &Operation, settings: &Settings) -> Operation {
     let Operation { id, client, call, invoked, completed, .. } = operation;
     let call = call.clone();
@@ -83,7 +85,8 @@ fn normalized(operation: &Operation, settings: &Settings) -> Operation {
     Operation { id: *id, client: *client, call, invoked, stamps: Vec::new(), completed }
 }
 
-/// Whether an answer reveals something about the key. An error without effect does not.
+/// Returns whether an operation's response reveals anything about the key. An error only does if it reports the key's
+/// current revision.
 fn is_informative(operation: &Operation) -> bool {
     match operation.answer() {
         Some(Answer::Failed { current, .. }) => current.is_some(),
@@ -91,12 +94,12 @@ fn is_informative(operation: &Operation) -> bool {
     }
 }
 
-/// An operation which states that an async write is kept, as if `wait_durable` had said so when another answer proved
-/// it.
+/// Creates a synthetic `wait_durable` operation that confirms the async write at index `place`, at the time when
+/// operation `by` showed that write to be durable.
 fn synthetic_wait_durable(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
     let call = Call::WaitDurable { token: token_of(&operations[place])? };
     let (at, _) = by.completed.as_ref()?;
-    // No operation of a history has this number. The event of its call leads back to the other operation.
+    // No real operation has this id. The invocation event maps the synthetic operation back to `by`.
     let id = u64::MAX - place as u64;
     let completed = Some((*at, Answer::Durability(Durability::Durable)));
     Some(Operation { id, client: by.client, call, invoked: by.invoked, stamps: Vec::new(), completed })
@@ -120,7 +123,7 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
         reason = format!("{reason}; {}", shrink::STEP_LIMIT_NOTE);
     }
 
-    // Operations are shown with the ages that the nodes told, and with the fields that the shrinker removed.
+    // Report the original operations, with the ages that the nodes returned and the fields that the shrinker removed.
     for operation in &mut core {
         let told = operations.binary_search_by_key(&operation.invoked, |told| told.invoked).ok();
         if let Some(told) = told.map(|place| &operations[place])

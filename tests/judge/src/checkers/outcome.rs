@@ -1,53 +1,54 @@
-//! All that a run has found, in its history and beside it. The exit status, the last lines and the page come from it.
+//! Collects all problems that a run found, both in its history and elsewhere. The exit status, the final summary and
+//! the report page are derived from them.
 
 use std::fmt;
 
 use super::{CheckResults, Status, Verdict, text};
 
-/// The result of a run. It has passed if it has no problem.
+/// The outcome of a test run, which passed if there are no problems.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// In the order in which they were found.
+    /// The problems, in the order in which they were found.
     pub problems: Vec<Problem>,
-    /// The name, verdict and summary of each workload whose calls are not in the history.
+    /// The name, result and summary of each workload whose operations are not recorded in the history.
     pub workloads: Vec<(&'static str, Verdict, String)>,
 }
 
-/// A reason why a run has not passed.
+/// A reason why a test run did not pass.
 #[derive(Clone, Debug)]
 pub struct Problem {
-    /// Its kind.
+    /// The kind of problem, which determines its severity.
     pub kind: Kind,
-    /// The message for the reader.
+    /// A human-readable description of the problem.
     pub what: String,
-    /// The operations that prove it, for a terminal. A page draws them instead.
+    /// The operations that demonstrate the problem, formatted for a terminal. The report page draws them instead.
     pub evidence: Option<String>,
 }
 
-/// The kinds of problems. A later one outweighs an earlier one.
+/// The kinds of problems that a test run can have, in increasing order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// The user's command succeeded, but met no fault.
+    /// The user's command succeeded, but was not exposed to any fault.
     NotTested,
-    /// A promise could not be checked.
+    /// A guarantee could not be checked.
     Undecided,
-    /// The cluster missed a deadline on an overloaded machine.
+    /// The cluster missed a deadline while the machine was overloaded.
     Slow,
-    /// The run is not the one that was asked for.
+    /// The run did not do everything that was requested.
     Incomplete,
-    /// A command of the user failed.
+    /// A command supplied by the user failed.
     Application,
-    /// The store broke a promise.
+    /// The store violated a guarantee.
     Violation,
 }
 
 impl Outcome {
-    /// Adds a problem.
+    /// Records a problem of the given kind, described by `what`.
     pub fn add(&mut self, kind: Kind, what: String) {
         self.problems.push(Problem { kind, what, evidence: None });
     }
 
-    /// Adds the problems of a history.
+    /// Records a problem for each violated or undecided guarantee in `judged`, or if the history had nothing to check.
     pub fn add_history(&mut self, judged: &CheckResults) {
         for finding in &judged.findings {
             let promise = finding.guarantee.description();
@@ -66,19 +67,19 @@ impl Outcome {
         }
     }
 
-    /// The kind that decides the verdict; `None` if the run has passed.
+    /// Returns the most severe kind of problem, which determines the overall result, or `None` if the run passed.
     #[must_use]
     pub fn worst(&self) -> Option<Kind> {
         self.problems.iter().map(|problem| problem.kind).max()
     }
 
-    /// The number of problems of a kind.
+    /// Returns the number of problems of the given kind.
     #[must_use]
     pub fn count(&self, kind: Kind) -> usize {
         self.problems.iter().filter(|problem| problem.kind == kind).count()
     }
 
-    /// The verdict in a sentence.
+    /// Returns a one-sentence summary of the run's outcome.
     #[must_use]
     pub fn headline(&self) -> &'static str {
         match self.worst() {
@@ -94,7 +95,7 @@ impl Outcome {
 }
 
 impl Kind {
-    /// The words before a problem of this kind. Scripts search for them.
+    /// Returns the label printed before a problem of this kind. Scripts search for these labels.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {

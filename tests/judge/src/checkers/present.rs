@@ -1,27 +1,28 @@
-//! Acknowledged writes are there in the end: the final read of each key finds the last state that any client was told
-//! of, or a later one.
+//! Checks that acknowledged writes are present at the end of a run: the final read of each key must return the latest
+//! state that any client observed, or a later one.
 //!
-//! The search for an order checks this too. Here it is a comparison of two revisions, which anyone can verify, since
-//! people ask for this promise first.
+//! The linearizability search covers this too. But durability is the first guarantee that people ask about, so it is
+//! also checked here by a simple comparison of two revisions that anyone can verify.
 
 use kv_core::types::Revision;
 
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Consistency, Operation, Previous, index::Index};
 
-/// The facts that clients were told of a key before its final read.
+/// What clients observed about a key before its final read.
 #[derive(Clone, Copy, Default)]
 struct KeyFacts {
     revision: Revision,
     is_delete: bool,
     by: usize,
     may_be_deleted: bool,
-    /// Whether a write was acknowledged that changed the key, or may have.
+    /// Whether an acknowledged write changed the key, or may have changed it.
     is_acknowledged: bool,
     final_read: Option<usize>,
 }
 
-/// Judges a history whose operations from the event `final_reads_from` on hold the final reads.
+/// Checks that the final read of each key reflects all committed writes. The final reads are those invoked at or after
+/// the event `final_reads_from`.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u64>) -> Status {
     let Some(from) = final_reads_from else { return Status::NotApplicable("the run has no final reads") };
@@ -66,8 +67,8 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 }
 
 impl KeyFacts {
-    /// Adds the facts that clients were told before the event at which the final read was called. Of writes that were
-    /// open then, only their existence counts.
+    /// Records what `operation` revealed about the key before the final read was invoked at event `read_from`. For
+    /// writes that were still in flight at that point, only their existence is taken into account.
     fn observe(&mut self, operation: &Operation, place: usize, read_from: u64) {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);
         let mut told = |revision: Revision, is_delete| {

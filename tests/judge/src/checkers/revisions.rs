@@ -1,8 +1,8 @@
-//! Revisions grow in real time and stand for one entry each, and a key never goes back for clients that ask for the
-//! latest.
+//! Checks that revisions increase in real time and each identify one entry, and that linearizable reads of a key never
+//! go back in time.
 //!
-//! The first two concern a whole shard. The check is the one of simulations, [`crate::consistency::revisions`]; the index
-//! knows shards only as far as the answers tell them.
+//! The first two properties apply to a whole shard. They use the same check as the simulator,
+//! [`crate::consistency::revisions`], but here the index only knows a key's shard if the responses reveal it.
 
 use super::{Status, formatting::counted};
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
     history::{Operation, index::Index},
 };
 
-/// Judges the revisions of shards, and the reads of single keys.
+/// Checks that each shard's revisions are monotonic and unique, and that linearizable reads of each key are monotonic.
+/// Returns the two results in that order.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
     let violated = |broken: RevisionViolation| {

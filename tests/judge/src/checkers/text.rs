@@ -1,4 +1,4 @@
-//! A verdict as text, for a terminal.
+//! Formats check results as text for a terminal.
 
 use std::fmt::Write;
 
@@ -9,27 +9,27 @@ use crate::history::{
     transactions::Step,
 };
 
-/// How operations ended.
+/// Summary counts of a run: operations by outcome, and the numbers of clients and keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All.
+    /// Total number of operations.
     pub operations: usize,
-    /// Done, or accepted.
+    /// Number of operations that succeeded, including accepted async writes.
     pub ok: usize,
-    /// Refused without effect.
+    /// Number of operations that failed without taking effect.
     pub fail: usize,
-    /// Of unknown outcome, those without an answer included.
+    /// Number of operations with an unknown outcome, including those that got no response.
     pub unknown: usize,
-    /// Different clients.
+    /// Number of distinct clients.
     pub clients: usize,
-    /// Different keys.
+    /// Number of distinct keys.
     pub keys: usize,
-    /// Reads.
+    /// Number of get operations.
     pub gets: usize,
 }
 
 impl Counts {
-    /// Of a run, in which a transaction counts as one operation.
+    /// Computes the counts for a run. Each transaction counts as one operation.
     #[must_use]
     pub fn of(run: &Run) -> Self {
         let mut counts = Self::default();
@@ -61,7 +61,7 @@ impl Counts {
     }
 }
 
-/// How an operation ended.
+/// Classifies an operation's outcome as succeeded, failed or unknown.
 #[must_use]
 pub fn outcome_of(operation: &Operation) -> End {
     match operation.answer() {
@@ -72,7 +72,7 @@ pub fn outcome_of(operation: &Operation) -> End {
     }
 }
 
-/// The verdict in a line.
+/// Returns a one-line summary of the check results.
 #[must_use]
 pub fn headline(judged: &CheckResults) -> String {
     let held = judged.findings.iter().filter(|finding| matches!(finding.status, Status::Held(_))).count();
@@ -87,7 +87,7 @@ pub fn headline(judged: &CheckResults) -> String {
     }
 }
 
-/// The description of the run, in one or more lines of label and text.
+/// Describes a run's configuration, history and faults, as pairs of a label and a line of text.
 #[must_use]
 pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     let about = &run.about;
@@ -149,7 +149,7 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     lines
 }
 
-/// The whole report.
+/// Formats the full report for a run: its description, the result for each guarantee, and any counterexamples.
 #[must_use]
 pub fn report(run: &Run, judged: &CheckResults) -> String {
     let mut out = String::new();
@@ -172,7 +172,7 @@ pub fn report(run: &Run, judged: &CheckResults) -> String {
     out
 }
 
-/// A violation in words, with its operations.
+/// Formats a counterexample as an explanation followed by its operations or transactions.
 #[must_use]
 pub fn violation(violated: &Counterexample) -> String {
     let mut out = String::new();

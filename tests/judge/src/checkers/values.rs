@@ -1,23 +1,23 @@
-//! Workloads whose values show their own history: lists that only grow at the end, and counters.
+//! Checks workloads whose values encode their own history: append-only lists and counters.
 //!
-//! Both use conditional puts, so the order of each key implies all of this. But a reader can see without any search
-//! that a list has lost an element in the middle.
+//! Both use conditional puts, so per-key linearizability already implies these properties. But a list that lost an
+//! element is obvious to a human reader without any search.
 
 use kv_core::{error::Outcome, types::Revision};
 
 use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Operation, Previous, index::Index};
 
-/// A value that a key is known to have had, with its revision and the operation that told it.
+/// A value that a key is known to have held: its revision, the value, and the index of the operation that observed it.
 type Observation<'a> = (Revision, &'a str, usize);
 
-/// Judges a run of the workload `append` or `counter`.
+/// Checks the values of the `append` and `counter` workloads for lost or duplicated updates.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status {
     let mut keys = 0;
     let mut judged = 0;
     for (key, places) in index.keys.iter().zip(&index.by_key) {
-        // In a run of several workloads the key names its workload.
+        // In a run with several workloads, the key's prefix names its workload.
         let judge_key = match key.as_str().split_once('/').map_or(workload, |(own, _)| own) {
             "append" => check_list,
             "counter" => check_counter,
@@ -93,7 +93,8 @@ fn check_list(observations: &[Observation<'_>], _: &[Operation], _: u64) -> Mayb
     Some((format!("element {} stands in the list twice", twice[0]), vec![place]))
 }
 
-/// Each put of a counter adds one. So the count is higher at each revision, and never higher than the number of puts.
+/// Checks the observed values of a counter. Each put adds one, so the count must increase with each revision and never
+/// exceed the number of `possible` puts.
 fn check_counter(observations: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;

@@ -1,18 +1,18 @@
-//! The checks of a history that simulations and runs on real processes share: linearizability, and the order of revisions.
+//! The history checks shared by simulations and runs on real processes: linearizability and the order of revisions.
 
 pub mod linearizability;
 pub mod revisions;
 
 use crate::history::Moment;
 
-/// A property that does not hold.
+/// A violation of a checked property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The property's name, such as `linearizability`.
+    /// The name of the violated property, such as `linearizability`.
     pub property: &'static str,
-    /// A description of the contradiction.
+    /// A human-readable description of the violation.
     pub what: String,
-    /// The moment at which it was noticed.
+    /// The point in the history at which the violation was detected.
     pub at: Moment,
 }
 

@@ -1,10 +1,11 @@
-//! Revisions grow in real time (ours). A change that was called after another one was answered has a higher revision in
-//! its shard. A linearizable read returns a shard revision that is no lower than any that was returned before. A
-//! revision belongs to exactly one entry.
+//! Checks that revisions increase in real time, which is a guarantee specific to kv. A change that was invoked after
+//! another change in the same shard completed has a higher revision. A linearizable read returns a shard revision that
+//! is no lower than any returned before it. Each revision belongs to exactly one entry.
 //!
-//! All of this follows from a log that is applied in one order. It has a check of its own because it covers all keys of
-//! a shard, which a check for each key can't, and because it needs no search. Every revision in an answer counts: a
-//! refused condition returns the revision that it met, and a successful one has named it.
+//! All of this follows from applying a single log in order. It is checked separately because it covers all keys of a
+//! shard, which a per-key check can't, and because it needs no search. Every revision that an operation reveals is
+//! taken into account: a failed condition returns the key's current revision, and a successful condition confirms the
+//! revision it specified.
 
 use kv_core::{
     command::Condition,
@@ -14,19 +15,19 @@ use kv_core::{
 use super::Violation;
 use crate::history::{Answer, Call, Consistency, History, Name, Operation, Previous, index::Index};
 
-/// A contradiction between revisions, and the operations that show it, by their places in the history.
+/// A contradiction between revisions, with the operations that demonstrate it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionViolation {
-    /// A description.
+    /// A human-readable description of the contradiction.
     pub reason: String,
-    /// The places; none of them can be left out.
+    /// The history indexes of a minimal set of operations that demonstrates the contradiction.
     pub places: Vec<usize>,
 }
 
-/// Checks the revisions of a run in which the shard of each key is known.
+/// Checks the revisions in a history for which the shard of every key is known.
 ///
 /// # Errors
-/// If a revision goes back or stands for two entries.
+/// Fails if a shard's revision goes backwards, or if one revision identifies two different entries.
 pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(), Violation> {
     let operations = history.operations();
     let Some(broken) = judge(operations, &Index::with_shards(history, shard_of)) else { return Ok(()) };
@@ -37,23 +38,24 @@ pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(
     Err(Violation { property: "revisions", what: format!("{}: {}", broken.reason, shown.join("; ")), at })
 }
 
-/// Checks the revisions of each shard, as far as the index knows which keys belong to one.
+/// Checks that each shard's revisions are monotonic and unique, and returns the first violation found. Keys are only
+/// compared if `index` knows that they share a shard.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     find_duplicate_revision(operations, index).or_else(|| find_regression(operations, index))
 }
 
-/// Checks linearizable reads by the revisions of single keys, and returns how many reads there were.
+/// Checks that linearizable reads of each key never go back in time, and returns the number of reads that were checked.
 ///
 /// # Errors
-/// If a read returned an earlier state of its key.
+/// Fails if a read returned an older revision of its key than was observed before the read was invoked.
 pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<usize, RevisionViolation> {
     let mut judged = 0;
     let is_forward = |operation: &Operation, floor: Revision, by: &Operation| {
         let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call else { return true };
         let Some(Answer::Read { entry, .. }) = operation.answer() else { return true };
         judged += 1;
-        // An absent key may have been deleted. The search for an order decides whether that was possible.
+        // An absent key may have been deleted. The linearizability search decides whether that was possible.
         by.id == operation.id || entry.as_ref().is_none_or(|seen| seen.revision >= floor)
     };
     match before_each_call(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward) {
@@ -110,12 +112,12 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
         }
     }
 
-    // Revision 0 means that a key is absent, so it stands for no entry.
+    // Revision 0 means that a key is absent, so it doesn't identify an entry.
     entries.retain(|(_, revision, ..)| *revision != Revision(0));
     entries.sort_unstable_by_key(|(group, revision, _, held, place)| (*group, *revision, *held, *place));
     let is_same = |one: &Entry<'_>, other: &Entry<'_>| (one.0, one.1) == (other.0, other.1);
 
-    // The least informative answer sorts last, and is compared with the most informative one.
+    // The most informative observation sorts first, and all others are compared with it.
     let differ = entries.chunk_by(is_same).find_map(|same| {
         let (_, _, key, held, _) = same[0];
         let other = same[1..].iter().find(|(_, _, other_key, other_held, _)| {
@@ -131,20 +133,21 @@ fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<Re
     Some(RevisionViolation { reason, places: vec![one, other] })
 }
 
-/// An answer's information about an entry: group, revision, key, contents, and the operation.
+/// An observation of an entry: the key's shard group, the revision, the key, the contents, and the index of the
+/// observing operation.
 type Entry<'a> = (usize, Revision, usize, Contents<'a>, usize);
 
-/// The contents of a key at a revision, as far as an answer tells.
+/// The contents of a key at some revision, to the extent that a response reveals them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Contents<'a> {
-    /// No value: the key was deleted.
+    /// The key has no value, because it was deleted at this revision.
     Deleted,
     Value(&'a Name),
-    /// Some value: a condition met this revision.
+    /// The key has some unknown value: only its revision was revealed, by a conditional write.
     UnknownValue,
 }
 
-/// An answer with a revision: its event, group and revision, and the operation.
+/// A revision reported in a response, with the response's event, the key's group, and the operation's index.
 struct ReportedRevision {
     event: u64,
     group: usize,
@@ -166,8 +169,9 @@ fn reported_in_order(
     all
 }
 
-/// Passes through all calls in their order. Gives each the highest revision that was returned in its group before, with
-/// the operation that returned it.
+/// Calls `judge` for each operation in invocation order, passing the highest revision reported in its group before its
+/// invocation and the operation that reported it. Returns the indexes of the first pair of operations for which `judge`
+/// returns `false`.
 fn before_each_call(
     operations: &[Operation],
     groups: usize,
@@ -192,7 +196,8 @@ fn before_each_call(
     None
 }
 
-/// The highest shard revision in an answer: the shard had reached it by then.
+/// Returns the highest revision in an operation's response. The shard had reached at least that revision by the time of
+/// the response.
 #[must_use]
 pub fn highest_reported(operation: &Operation) -> Option<Revision> {
     match operation.answer()? {
@@ -203,7 +208,8 @@ pub fn highest_reported(operation: &Operation) -> Option<Revision> {
     }
 }
 
-/// The highest revision in an answer that belongs to the key's own entry.
+/// Returns the revision of the key's own entry as reported in an operation's response, as opposed to the revision of
+/// the whole shard.
 fn entry_revision(operation: &Operation) -> Option<Revision> {
     match operation.answer()? {
         Answer::Read { entry, .. } => entry.as_ref().map(|seen| seen.revision),
@@ -257,10 +263,10 @@ mod tests {
         let then = |then: &str| verdict(&format!("{put}1 c1 3@3 {then}\n"));
         assert_eq!(then("put k b if=rev:9 sync => 4@4 failed Conflict NotApplied current:2"), Ok(()));
         assert_eq!(then("put k b if=rev:2 sync => 4@4 written 3"), Ok(()));
-        // In a shard, a revision of one key can't belong to another.
+        // Within a shard, one key's revision can't also belong to another key.
         assert!(then("put j b if=rev:9 sync => 4@4 failed Conflict NotApplied current:2").is_err());
         assert!(then("put j b if=rev:2 sync => 4@4 written 3").is_err());
-        // Nor can the revision of a delete belong to an entry.
+        // The revision of a delete can't belong to a live entry either.
         let gone = put.replace("put k a", "delete k");
         assert!(verdict(&format!("{gone}1 c1 3@3 put k b if=rev:2 sync => 4@4 written 3\n")).is_err());
         let elsewhere = format!("{put}1 c1 3@3 put j b if=rev:2 sync => 4@4 written 3\n");

@@ -1,22 +1,24 @@
-//! Fuzzing: no bytes from a disk, a peer or a client may cause a panic or take much memory.
+//! Fuzzing support, to check that no input from a disk, a peer or a client can cause a panic or excessive memory use.
 //!
-//! A target is a plain function from bytes to a sentence that describes what it made of them. Two engines can drive it:
+//! A target is a plain function that takes bytes and returns a sentence describing how it interpreted them. It can be
+//! driven by two engines:
 //!
-//! - In `cargo test`, an engine of our own. It runs the files of `tests/sim/corpus/NAME`, and then a number of inputs that
-//!   [`mutate()`] makes from them and from valid encodings. These are the same in every run. An input is kept and
-//!   mutated further if the target says something new about it, or if it reaches a named point of the core for the
-//!   first time. `KV_FUZZ_RUNS` sets the number of inputs and `KV_FUZZ_SEED` the seed. `KV_FUZZ_KEEP=1` writes new
-//!   inputs into the corpus. The last line of output has runs, CPU seconds, corpus and verdict. `KV_FUZZ_INPUT=FILE`
-//!   runs only this input, and shows the target's sentence.
-//! - In `.ci/fuzz`, which builds with `--cfg fuzzing`, libFuzzer through bolero. It is guided by coverage, and begins
-//!   with the same inputs. bolero's own random engine is not used: it draws its seeds from the system and stops by the
-//!   clock, so that no two runs are the same.
+//! - `cargo test` uses a built-in engine. It runs the files in `tests/sim/corpus/NAME`, followed by a number of inputs
+//!   that [`mutate()`] derives from those files and from valid encodings. The inputs are the same in every run. An
+//!   input is kept for further mutation if the target returns a new description for it, or if it is the first to reach
+//!   one of the core's coverage points. `KV_FUZZ_RUNS` sets the number of inputs and `KV_FUZZ_SEED` the seed.
+//!   `KV_FUZZ_KEEP=1` writes new inputs to the corpus. The last line of output shows the number of runs, the CPU
+//!   seconds, the corpus size and the result. `KV_FUZZ_INPUT=FILE` runs only that input and prints the target's
+//!   description.
+//! - `.ci/fuzz` builds with `--cfg fuzzing` and uses libFuzzer through bolero. It is coverage-guided and starts from
+//!   the same inputs. bolero's own random engine isn't used, because it takes its seeds from the system and stops after
+//!   a time limit, so its runs aren't reproducible.
 //!
-//! An input on which a target panics is reduced and written to `target/fuzzing/`. After the fix it is kept in the corpus,
-//! under a name that says what it found.
+//! An input that makes a target panic is minimized and written to `target/fuzzing/`. Once the bug is fixed, the input
+//! is kept in the corpus under a name that describes the bug.
 //!
-//! *Caveat*: our own engine sees only the sentences of targets and the named points of the core, not which code runs.
-//! Checksums and hashes would stop it, so targets correct them in some of their inputs.
+//! The built-in engine's only feedback is the targets' descriptions and the core's coverage points. It can't see which
+//! code runs. Checksums and hashes would block its progress, so targets fix them up in some of their inputs.
 
 #![cfg_attr(fuzzing, allow(dead_code, unused_imports, reason = "our own engine is not used then"))]
 
@@ -34,56 +36,59 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use mutate::mutate;
 
-/// Splits off the first byte of an input, which says what to do with the rest.
+/// Splits a fuzz input into its first byte, which selects what the target does, and the rest. An empty input has
+/// mode 0.
 #[must_use]
 pub fn mode(input: &[u8]) -> (u8, &[u8]) {
     input.split_first().map_or((0, input), |(mode, rest)| (*mode, rest))
 }
 
-/// An input with this first byte and this rest.
+/// Builds a fuzz input from a `mode` byte followed by `rest`.
 #[must_use]
 pub fn with_mode(mode: u8, rest: &[u8]) -> Vec<u8> {
     [&[mode], rest].concat()
 }
 
-/// The kind of an error's message: its words without those in quotes, which come from the input.
+/// Removes the quoted parts, which come from the input, from an error message, leaving the text that identifies the
+/// kind of error.
 ///
 /// # Panics
-/// If the message has a control character that a terminal would obey.
+/// Panics if the message contains a control character other than a newline, which a terminal might interpret.
 #[must_use]
 pub fn unquoted(message: &str) -> String {
     assert!(!message.contains(|letter: char| letter.is_control() && letter != '\n'), "{message:?} is not plain text");
     message.split(['`', '"']).step_by(2).collect()
 }
 
-/// A function to fuzz, with the settings for it.
+/// The configuration of a fuzz target.
 pub struct Target<'a> {
-    /// Its name, which is also that of its directory in `tests/sim/corpus`.
+    /// The target's name, which is also the name of its directory in `tests/sim/corpus`.
     pub name: &'a str,
-    /// The number of inputs made in `cargo test`.
+    /// Number of inputs to generate under `cargo test`.
     pub runs: u64,
-    /// Longer inputs are cut to this many bytes.
+    /// Maximum input size in bytes. Larger inputs are truncated.
     pub bytes_max: usize,
-    /// Valid inputs to start with, besides the corpus.
+    /// Valid inputs to start from, in addition to the corpus.
     pub seeds: Vec<Vec<u8>>,
 }
 
-/// The most inputs that are kept because they led to something new.
+/// Maximum number of interesting inputs that are kept for further mutation.
 const POOL_SIZE_MAX: usize = 4_096;
-/// The most inputs that one run writes into the corpus.
+/// Maximum number of inputs that one run adds to the corpus.
 const WRITTEN_MAX: usize = 48;
-/// The most attempts to reduce a failing input.
+/// Maximum number of attempts to minimize a failing input.
 const SHRINK_MAX: usize = 2_000;
-/// A target that takes longer for an input, in microseconds, is marked as slow in its line. Most take a few.
+/// A target that averages more than this many microseconds per input is marked as slow in its summary line. Most take
+/// only a few.
 const SLOW_MICROS: f64 = 50.0;
 
 impl Target<'_> {
-    /// Passes the corpus and generated inputs to `test`, which describes each in one or more lines. An input is kept if
-    /// one of its lines differs from all earlier ones in more than digits. It is also kept if it reaches a named point
-    /// of the core for the first time, or twice as often as any input before.
+    /// Runs `test` on the corpus and on generated inputs. `test` describes each input in one or more lines. An input is
+    /// kept for further mutation if one of its lines is new, ignoring digits. It is also kept if it is the first to
+    /// reach one of the core's coverage points, or reaches one a number of times whose power-of-two bucket is new.
     ///
     /// # Panics
-    /// If `test` panics.
+    /// Panics if `test` panics.
     #[cfg(not(fuzzing))]
     pub fn run(self, test: impl Fn(&[u8]) -> String) {
         if let Some(path) = std::env::var_os("KV_FUZZ_INPUT") {
@@ -135,10 +140,10 @@ impl Target<'_> {
         assert!(seen.sentences.len() > 1, "every input of {} comes to the same: the target tests nothing", self.name);
     }
 
-    /// Lets libFuzzer generate the inputs, and ends the process when its time is up.
+    /// Runs `test` on inputs generated by libFuzzer, which exits the process when its time limit expires.
     #[cfg(fuzzing)]
     pub fn run(self, test: impl Fn(&[u8]) -> String) {
-        // libFuzzer reads its first inputs from the working directory, and adds those that reach new code.
+        // libFuzzer reads its initial inputs from the working directory, and adds those that reach new code.
         let directory = output_directory().join(self.name).join("corpus");
         fs::create_dir_all(&directory).expect("the directory target can be written to");
         std::env::set_current_dir(&directory).expect("it was just made");
@@ -162,8 +167,8 @@ impl Target<'_> {
         });
     }
 
-    /// As [`Self::run`], for inputs that are text. `test` gets each input again with one of its numbers made huge, since
-    /// an engine would hardly hit the twenty digits at which a number overflows.
+    /// Like [`Self::run`], but for text inputs. `test` is called a second time for each input, with one of its numbers
+    /// replaced by a huge value, because a fuzzer would rarely produce the 20 digits needed to cause an overflow.
     pub fn run_on_text(self, test: impl Fn(&[u8]) -> String) {
         self.run(|input| {
             let output = test(input);
@@ -174,7 +179,7 @@ impl Target<'_> {
         });
     }
 
-    /// The files of the corpus, with their names.
+    /// Returns the name and contents of each file in the target's corpus, sorted by name.
     fn corpus(&self) -> Vec<(String, Vec<u8>)> {
         let Ok(directory) = fs::read_dir(self.directory()) else { return Vec::new() };
         let mut files: Vec<_> = directory
@@ -192,7 +197,7 @@ impl Target<'_> {
     }
 
     fn check(&self, test: &impl Fn(&[u8]) -> String, input: &[u8], what: &str, run: u64) -> String {
-        // Points that the target reached while it prepared itself are not news.
+        // Discard the coverage points that the target reached during its setup.
         let _ = points::take();
         let tried = |input: &[u8]| catch_unwind(AssertUnwindSafe(|| test(input)));
         tried(input).unwrap_or_else(|panic| {
@@ -223,7 +228,8 @@ impl Target<'_> {
     }
 }
 
-/// Replaces one decimal number by the highest of some type. The input's hash chooses both, so a failure can be repeated.
+/// Replaces one decimal number in `input` with the maximum value of an integer type, or returns `None` if there is no
+/// number. Both are chosen based on the input's hash, so that failures are reproducible.
 fn with_huge_number(input: &[u8]) -> Option<Vec<u8>> {
     let mut random = fastrand::Rng::with_seed(xxh3_64(input));
     let huge = random.choice([u64::MAX, i64::MAX as u64, u32::MAX.into()])?.to_string();
@@ -234,22 +240,22 @@ fn with_huge_number(input: &[u8]) -> Option<Vec<u8>> {
     Some(words.concat())
 }
 
-/// The place for failed inputs, and for those that libFuzzer has found.
+/// Returns the directory for failing inputs and for the inputs that libFuzzer discovers.
 fn output_directory() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/fuzzing"))
 }
 
-/// The effects of all inputs so far.
+/// The behaviours that the fuzz inputs have triggered so far: distinct output lines and coverage points.
 #[derive(Default)]
 struct Coverage {
     sentences: BTreeSet<u64>,
-    /// Named points of the core, each with the logarithm of how often a single input reached it.
+    /// The core's coverage points that were reached, each with the base-2 logarithm of a single input's hit count.
     points: BTreeSet<(Point, u32)>,
 }
 
 impl Coverage {
-    /// Finds something new among these effects: a line, or a point of the core that was reached for the first time or
-    /// far more often.
+    /// Records an input's output and coverage counts. If they contain a new kind of line, or a new coverage point or
+    /// hit count bucket, returns that line or the point's name.
     fn find_new(&mut self, output: &str, counts: &Counts) -> Option<String> {
         let mut news = None;
         for point in Point::ALL {
@@ -267,13 +273,14 @@ impl Coverage {
     }
 }
 
-/// A hash that is equal for sentences which differ only in their digits.
+/// Hashes an output line, ignoring its digits, so that lines that only differ in numbers have the same hash.
 fn kind(output: &str) -> u64 {
     let words: Vec<u8> = output.bytes().filter(|byte| !byte.is_ascii_digit()).collect();
     xxh3_64(&words)
 }
 
-/// The CPU time of this thread, so that other work on the machine does not make a target look slow.
+/// Returns the current thread's CPU time in seconds. Unlike wall clock time, it doesn't make a target look slow on a
+/// busy machine.
 fn cpu_seconds() -> f64 {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
@@ -284,7 +291,7 @@ fn number_of(variable: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?}, which is no number")))
 }
 
-/// Removes ever smaller pieces as long as the input still fails.
+/// Minimizes a failing input by removing progressively smaller chunks, as long as it still fails.
 fn shrink(mut input: Vec<u8>, fails: impl Fn(&[u8]) -> bool) -> Vec<u8> {
     let mut piece = input.len() / 2;
     let mut tries = 0;

@@ -1,14 +1,14 @@
-//! Makes inputs from others: changes bits and bytes, sets numbers to values near an overflow, moves pieces between
-//! inputs, and makes lists longer in their count, in their contents, or in both.
+//! Derives fuzz inputs from existing ones. It flips bits and changes bytes, sets numbers to values near an overflow,
+//! splices pieces between inputs, and extends lists by changing their count, their items, or both.
 
 use fastrand::Rng;
 
-/// Makes one new input of at most `bytes_max` bytes from the inputs in `kept`.
+/// Generates a new input of at most `bytes_max` bytes by mutating one of the inputs in `kept`.
 #[must_use]
 pub fn mutate(kept: &[Vec<u8>], bytes_max: usize, random: &mut Rng) -> Vec<u8> {
     let mut input = match kept.len() {
         0 => Vec::new(),
-        // Prefers the inputs that were found last, which got furthest.
+        // Prefer the most recently added inputs, which got furthest.
         count if random.bool() => kept[count - 1 - random.usize(..count.min(32))].clone(),
         count => kept[random.usize(..count)].clone(),
     };
@@ -52,7 +52,7 @@ fn change(input: &mut Vec<u8>, kept: &[Vec<u8>], random: &mut Rng) {
         8 => {
             let mut varint = Vec::new();
             kv_core::codec::put_varint(&mut varint, number(random));
-            // Replaces another number of any length.
+            // Replace a random number of bytes, since the existing number may have any length.
             input.splice(at..(at + random.usize(..11)).min(length), varint);
         }
         9 | 10 if !kept.is_empty() => {
@@ -67,10 +67,10 @@ fn change(input: &mut Vec<u8>, kept: &[Vec<u8>], random: &mut Rng) {
     }
 }
 
-/// Treats some place in the input as the beginning of a list, mostly near the front, where formats count the following
-/// items. Increases the count there, and inserts as many copies of some piece behind it, or fewer, or none. This finds
-/// bugs at a list's greatest length, and where the count does not match the items. Random changes would have to hit the
-/// count and the items at the same time.
+/// Mutates `input` as if a length-prefixed list started at a random position, usually near the front, where formats
+/// tend to have an item count. Increases the count, and inserts a matching number of copies of a later chunk, or
+/// sometimes fewer or none. This finds bugs at a list's maximum length, and where the count doesn't match the items.
+/// Random mutations would have to hit the count and the items at the same time.
 fn lengthen(input: &mut Vec<u8>, random: &mut Rng) {
     let start_max = if random.bool() { input.len().min(8) } else { input.len() };
     let start = random.usize(..=start_max);
@@ -94,7 +94,7 @@ fn overwrite(input: &mut [u8], at: usize, bytes: &[u8]) {
     }
 }
 
-/// Draws a number near an overflow, or a small one.
+/// Generates a random number that is either small or close to a power of two, where overflows occur.
 fn number(random: &mut Rng) -> u64 {
     let near = random.u64(..5).wrapping_sub(2);
     let power = if random.u8(..4) == 0 { 0 } else { 1_u64.checked_shl(random.u32(..65)).unwrap_or(0) };

@@ -1,15 +1,16 @@
-//! A history in the form that Jepsen's checkers read (EDN, one operation map a line), for a second opinion.
+//! Exports a history in the format that Jepsen's checkers read (EDN, with one operation map per line), for independent
+//! verification.
 //!
-//! In a whole history each value is a pair, `[key value]`, as `jepsen.independent` has it. In the history of one key
-//! the values are bare, which is the form that Knossos judges with its model `cas-register`. Only operations that such
-//! a register knows are written: gets that ask for the latest, puts (`:write`), deletes (`:write nil`) and conditional
-//! puts. A conditional put is `:cas [old new]` if the value at the expected revision is known, and a plain `:write`
-//! otherwise, which is a weaker check. Revisions, ages and previous entries are left out.
+//! In a full history, each value is a `[key value]` pair, as `jepsen.independent` expects. In the history of a single
+//! key the values are bare, which is the format that Knossos checks with its `cas-register` model. Only operations that
+//! such a register supports are exported: linearizable gets, puts (`:write`), deletes (`:write nil`) and conditional
+//! puts. A conditional put becomes `:cas [old new]` if the value at the expected revision is known, and otherwise a
+//! plain `:write`, which is a weaker check. Revisions, ages and previous entries are omitted.
 //!
-//! Transactions are `:txn`, as Elle's `list-append` has them.
+//! Transactions are exported as `:txn`, in the format of Elle's `list-append`.
 //!
-//! A Jepsen process has one call open and ends with an unknown outcome, so processes do not correspond to our clients:
-//! each call takes a free process.
+//! A Jepsen process has only one operation in flight and is retired after an unknown outcome. So processes don't
+//! correspond to kv's clients: each operation is assigned to a free process.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -24,10 +25,10 @@ use super::{
     transactions::{Element, Step, Transaction},
 };
 
-/// Writes a history; only the operations of `key` if one is given.
+/// Writes a run's history as EDN. If `key` is given, only the operations on that key are written.
 ///
 /// # Errors
-/// If writing fails.
+/// Fails if writing to `out` fails.
 pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<()> {
     let history = &run.history;
     let transactions = if key.is_none() { run.transactions.as_slice() } else { &[] };
@@ -45,7 +46,7 @@ pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<(
     }
     lines.sort_unstable();
 
-    // In Jepsen's format a process whose call ended with `:info` never calls again, so only `:ok` and `:fail` free one.
+    // In Jepsen's format, a process is never reused after an `:info` completion, so only `:ok` and `:fail` free it.
     let mut free: BTreeSet<u64> = BTreeSet::new();
     let mut processes = 0;
     let mut process_of = vec![0; shown.len() + transactions.len()];
@@ -101,7 +102,7 @@ fn end(operation: &Operation) -> End {
     }
 }
 
-/// The value of each key at each revision, as far as any client was told.
+/// Returns the value of each key at each revision that some client observed.
 fn values(history: &History) -> HashMap<(&Name, Revision), &Name> {
     let mut values = HashMap::new();
     for operation in history.operations() {
@@ -162,7 +163,7 @@ fn steps(transaction: &Transaction, is_call: bool) -> String {
     format!("[{}]", steps.collect::<Vec<_>>().join(" "))
 }
 
-/// A name as an EDN string.
+/// Formats a name as an EDN string literal.
 fn text(name: &Name) -> String {
     format!("\"{}\"", name.as_str().replace('\\', "\\\\").replace('"', "\\\""))
 }

@@ -1,8 +1,8 @@
-//! The operations of each key, and the keys that are known to belong to one shard.
+//! Indexes a history's operations by key, and groups the keys that are known to share a shard.
 //!
-//! A history does not say where a key lies. Tokens and session numbers do, and the program that made the run may know.
-//! A key of unknown shard is judged as if it were alone in one. That check is weaker, and never demands more than is
-//! promised.
+//! A history doesn't record which shard a key belongs to. Write tokens and session stamps reveal it, and the program
+//! that produced the run may know it. A key whose shard is unknown is checked as if it were alone in its shard. That
+//! check is weaker, but never demands more than the store guarantees.
 
 use std::collections::HashMap;
 
@@ -10,35 +10,38 @@ use kv_core::types::{ShardId, Token};
 
 use super::{Answer, Call, History, Name, Operation};
 
-/// The operations of a history by key and by shard; operations are named by their place in the history.
+/// An index of a history's operations by key, and of its keys by shard. Operations are identified by their index in the
+/// history.
 #[derive(Debug, Default)]
 pub struct Index {
-    /// The keys in the order in which they were first asked for.
+    /// The keys, in order of first use.
     pub keys: Vec<Name>,
-    /// For each key the operations that concern it: its gets and writes, and the `wait_durable`s of a token of such a write.
+    /// For each key, the operations that concern it: its gets and writes, and the `wait_durable` calls for the tokens
+    /// of those writes.
     pub by_key: Vec<Vec<usize>>,
-    /// For each operation its key; `None` for `wait_durable`.
+    /// For each operation, the index of its key in `keys`, or `None` for a `wait_durable`.
     pub key_of: Vec<Option<usize>>,
-    /// For each key its group: keys of one shard have the same, a key of unknown shard has one of its own.
+    /// For each key, its group number. Keys in the same shard share a group, and a key with an unknown shard has a
+    /// group of its own.
     pub group_of: Vec<usize>,
-    /// How many groups there are.
+    /// Number of key groups, where a group is a known shard or a single key with an unknown shard.
     pub groups: usize,
 }
 
 impl Index {
-    /// The index of a history, with shards only as far as the answers tell them.
+    /// Builds the index of a history, inferring the shards of keys from the responses where possible.
     #[must_use]
     pub fn of(history: &History) -> Self {
         Self::with_known_shards(history, |_| None)
     }
 
-    /// The index of a run, with the shard of each key from the caller.
+    /// Builds the index of a history, using `shard_of` to determine each key's shard.
     #[must_use]
     pub fn with_shards(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Self {
         Self::with_known_shards(history, |key| Some(shard_of(key)))
     }
 
-    /// The same index with each key as if it were alone in a shard.
+    /// Discards the shard information, so that each key is treated as if it were alone in its shard.
     #[must_use]
     pub fn without_shards(self) -> Self {
         Self { group_of: (0..self.keys.len()).collect(), groups: self.keys.len(), ..self }
@@ -73,7 +76,7 @@ impl Index {
             }
         }
 
-        // A `wait_durable` names no key, so it is listed with each key whose write has its token.
+        // A `wait_durable` has no key, so list it under each key that has a write with its token.
         for (place, operation) in history.operations().iter().enumerate() {
             let Call::WaitDurable { token } = &operation.call else { continue };
             for key in keys_of_token.get(token).into_iter().flatten() {
@@ -96,7 +99,7 @@ impl Index {
     }
 }
 
-/// The token in the answer to a write.
+/// Returns the durability token in a write's response, if any.
 #[must_use]
 pub fn token_of(operation: &Operation) -> Option<Token> {
     match operation.answer() {
@@ -105,10 +108,10 @@ pub fn token_of(operation: &Operation) -> Option<Token> {
     }
 }
 
-/// The shard that answered an operation, if that is known.
+/// Returns the shard that responded to an operation, if known.
 #[must_use]
 pub fn reported_shard(operation: &Operation) -> Option<ShardId> {
-    // The last shard that a write was sent to is the one that answered it.
+    // The last shard that a write was sent to is the one that responded.
     let stamped = || operation.stamps.last().map(|stamp| stamp.shard).filter(|_| is_committed(operation));
     token_of(operation).map(|token| token.shard).or_else(stamped)
 }

@@ -1,42 +1,43 @@
-//! The ways in which transactions fail to be strictly serializable, by the names that Adya and Elle gave them.
+//! The anomalies that violate strict serializability, using the names that Adya and Elle gave them.
 
 use crate::{checkers::cycles::Dependency, history::transactions::Transaction};
 
-/// Transactions that no serial order explains.
+/// A set of transactions that no serial order can explain.
 #[derive(Clone, Debug)]
 pub struct Anomaly {
-    /// Its class.
+    /// The class of the anomaly, such as G1a or G2.
     pub class: Class,
-    /// The transactions that prove it.
+    /// The transactions that demonstrate the anomaly.
     pub transactions: Vec<Transaction>,
-    /// If they form a cycle: why each precedes the next, and the last the first.
+    /// If the transactions form a cycle, the dependency from each to the next, and from the last back to the first.
+    /// Otherwise empty.
     pub cycle: Vec<Dependency>,
-    /// The proof. A cycle has one sentence for each dependency.
+    /// A human-readable explanation of the anomaly. For a cycle, there is one sentence per dependency.
     pub explanation: Vec<String>,
 }
 
-/// A class of anomalies.
+/// A class of transaction isolation anomalies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// A cycle of writes.
+    /// A write cycle: a cycle of write-write dependencies.
     G0,
-    /// An aborted read.
+    /// An aborted read: a transaction read a write of a failed transaction.
     G1a,
-    /// An intermediate read.
+    /// An intermediate read: a transaction observed only part of another transaction's writes to a key.
     G1b,
-    /// A cycle of writes and reads.
+    /// Circular information flow: a cycle of write-write and write-read dependencies.
     G1c,
-    /// A cycle with one anti-dependency.
+    /// A dependency cycle with exactly one anti-dependency (read-write edge).
     GSingle,
-    /// A cycle with several anti-dependencies.
+    /// A dependency cycle with more than one anti-dependency (read-write edge).
     G2,
-    /// An element is twice in a list.
+    /// The same element appears twice in a list.
     Duplicate,
-    /// Two transactions disagree on the order of a list.
+    /// Two transactions disagree on the order of a list's elements.
     IncompatibleOrder,
-    /// A transaction contradicts itself.
+    /// A read is inconsistent with the appends of its own transaction.
     Internal,
-    /// Nobody appended an element that was read.
+    /// A read returned an element that no transaction appended.
     Garbage,
 }
 
@@ -67,14 +68,14 @@ impl Class {
 }
 
 impl Anomaly {
-    /// Its usual name, such as `G-single-realtime`.
+    /// Returns the anomaly's conventional name, such as `G-single-realtime`.
     #[must_use]
     pub fn name(&self) -> String {
         let suffix = if self.cycle.contains(&Dependency::RealTime) { "-realtime" } else { "" };
         format!("{}{suffix}", self.class.name_and_meaning().0)
     }
 
-    /// Its name and what that means.
+    /// Returns the anomaly's conventional name, followed by a short explanation.
     #[must_use]
     pub fn summary(&self) -> String {
         format!("{}: {}", self.name(), self.class.name_and_meaning().1)

@@ -1,12 +1,14 @@
-//! Strict serializability of transactions that append to lists, by the method of Elle (Kingsbury and Alvaro).
+//! Checks strict serializability of list-append transactions, using the method of Elle (Kingsbury and Alvaro).
 //!
-//! Every read of a key must be a prefix of its longest read, which so gives the order of the key's appends. Appends that
-//! nobody read come after these, in any order. A transaction of unknown outcome counts as committed if one of its
-//! elements was read. From this follow all dependencies, and [`super::cycles`] looks for a cycle among them.
+//! Every read of a key must be a prefix of the longest read of that key, which therefore reveals the order of the key's
+//! appends. Appends that were never read come after those, in any order. A transaction with an unknown outcome counts
+//! as committed if one of its elements was read. All dependencies follow from this, and [`super::cycles`] searches them
+//! for a cycle.
 //!
-//! The verdict is exact, and time and memory grow about linearly with the size of the history.
+//! The result is exact, and time and memory are roughly linear in the size of the history.
 //!
-//! *Caveat*: only one anomaly is reported. A wrong list comes before any cycle, since it leaves the order in doubt.
+//! Only one anomaly is reported. An inconsistent list takes precedence over any cycle, because it makes the order of
+//! appends unreliable.
 
 mod anomaly;
 
@@ -23,7 +25,7 @@ use crate::history::{
     transactions::{Element, Step, Transaction},
 };
 
-/// Judges the transactions of a history.
+/// Checks whether a history of list-append transactions is strictly serializable.
 #[must_use]
 pub fn judge(history: &[Transaction]) -> Status {
     let mut lists = match lists(history) {
@@ -52,30 +54,30 @@ pub fn judge(history: &[Transaction]) -> Status {
     }
 }
 
-/// All uses of one key. Transactions are known by their place in the history.
+/// All appends to and reads of one key. Transactions are identified by their index in the history.
 struct List<'a> {
     history: &'a [Transaction],
     key: &'a Name,
-    /// In the order of the history, so those of one transaction are neighbours.
+    /// The appends to the key in history order, so that those of one transaction are adjacent.
     appends: Vec<Append<'a>>,
-    /// The place of each element in `appends`.
+    /// The index in `appends` of each appended element.
     places: HashMap<&'a Element, usize>,
     reads: Vec<Read<'a>>,
-    /// The longest read, as places in `appends`.
+    /// The elements of the longest read, as indexes into `appends`.
     order: Vec<usize>,
 }
 
 struct Append<'a> {
     writer: usize,
     element: &'a Element,
-    /// Its position in the list, if anybody read it.
+    /// The element's position in the list, or `None` if it was never read.
     position: Option<usize>,
 }
 
 struct Read<'a> {
     reader: usize,
     elements: &'a [Element],
-    /// The reader's own earlier appends, as places in [`List::appends`].
+    /// The appends that the reading transaction made before this read, as a range of indexes into [`List::appends`].
     own: std::ops::Range<usize>,
 }
 
@@ -105,7 +107,7 @@ impl<'a> List<'a> {
     }
 
     fn add_append(&mut self, writer: usize, element: &'a Element) -> Result<(), String> {
-        // A client may use the elements of a failed transaction again.
+        // A client may reuse the elements of a failed transaction.
         let earlier = self.places.get(element).map(|&place| &self.history[self.appends[place].writer]);
         match earlier.filter(|earlier| earlier.end() != End::Fail) {
             None => {
@@ -123,7 +125,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// Takes the order of the appends from the longest read, and checks that all reads agree with it.
+    /// Derives the order of the appends from the longest read, and checks that all other reads are consistent with it.
     fn find_order(&mut self) -> Result<(), Anomaly> {
         let Some(longest) = self.reads.iter().max_by_key(|read| read.elements.len()) else { return Ok(()) };
         let reader = longest.reader;
@@ -169,7 +171,8 @@ impl<'a> List<'a> {
         Ok(())
     }
 
-    /// Checks that each read has whole transactions of others, and then the reader's own appends so far.
+    /// Checks that each read consists of other transactions' complete appends, followed by the reading transaction's
+    /// own earlier appends.
     fn check_reads(&self) -> Result<(), Anomaly> {
         for Read { reader, elements, own } in &self.reads {
             let seen = &self.order[..elements.len()];
@@ -208,7 +211,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The writer of each element that was read, in the order of the list.
+    /// Returns the transaction that appended each observed element, in list order.
     fn writers(&self) -> impl Iterator<Item = usize> {
         self.order.iter().map(|&place| self.appends[place].writer)
     }
@@ -233,8 +236,9 @@ impl<'a> List<'a> {
         let late_writers: Vec<_> = unread.map(|append| append.writer).collect();
         graph.add_edges(writers.last().copied().as_slice(), &late_writers, Dependency::WriteWrite);
 
-        // Each last reader precedes each late writer. An edge for each pair would take quadratic room, so they lead
-        // through one node. A transaction that is both must not reach itself that way, and two such form a cycle.
+        // Every reader of the full list precedes every writer of an unread element. An edge per pair would take
+        // quadratic space, so the edges go through one junction node. A transaction that is in both sets must not reach
+        // itself that way, and two such transactions form a cycle.
         let (both, only_readers): (Vec<_>, Vec<_>) =
             last_readers.into_iter().partition(|reader| late_writers.binary_search(reader).is_ok());
         let junction = graph.add_node(None);
@@ -246,7 +250,8 @@ impl<'a> List<'a> {
         }
     }
 
-    /// An element that nobody read comes after all others.
+    /// Returns the position of `element` in the list, or `usize::MAX` if it was never read, so that it sorts after all
+    /// others.
     fn position(&self, element: &Element) -> usize {
         self.appends[self.places[element]].position.unwrap_or(usize::MAX)
     }
@@ -262,7 +267,7 @@ fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
     for _ in history {
         graph.add_node(Some(String::new()));
     }
-    // A transaction of unknown outcome may commit long after its client has given up.
+    // A transaction with an unknown outcome may commit long after its client gave up, so it has no end time.
     graph.add_real_time(history.iter().map(|transaction| {
         let committed = transaction.completed.filter(|(_, end)| *end == End::Ok);
         (transaction.invoked.event, committed.map(|(at, _)| at.event))
@@ -278,7 +283,7 @@ fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
     Some(Anomaly { class: Class::of_cycle(&cycle), transactions, cycle, explanation })
 }
 
-/// Says why one transaction precedes another.
+/// Returns a sentence that explains why transaction `from` must precede `to`.
 fn explain(from: &Transaction, to: &Transaction, dependency: Dependency, lists: &Lists<'_>) -> String {
     let [earlier, later] = [from.id, to.id];
     if dependency == Dependency::RealTime {

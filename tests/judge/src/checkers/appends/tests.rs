@@ -1,4 +1,4 @@
-//! Each anomaly gets its name, and the verdict is that of trying every order.
+//! Tests that each anomaly is classified correctly, and that the result matches a brute-force search over all orders.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ fn verdict(history: &[Transaction]) -> String {
     }
 }
 
-/// `|` parts concurrent transactions, and `;` waits for their ends. They end with `:ok` unless they name another end.
+/// Parses a history from a compact notation: `|` separates concurrent transactions, and `;` waits for them to complete.
+/// Transactions complete with `:ok` unless they are prefixed with another outcome.
 fn history(text: &str) -> Vec<Transaction> {
     let mut log = String::new();
     for group in text.replace("[a ", "[:append ").replace("[r ", "[:r ").split(';') {
@@ -83,7 +84,7 @@ fn one_stale_read_keeps_its_name_among_many_harmless_anti_dependencies() {
 
 type State = BTreeMap<Name, Vec<Element>>;
 
-/// Runs steps, and returns them with what they read.
+/// Executes `steps` against `state`, and returns them with the results of the reads filled in.
 fn execute(steps: &[Step], state: &mut State) -> Vec<Step> {
     let mut steps = steps.to_vec();
     for step in &mut steps {
@@ -109,7 +110,8 @@ fn has_order(left: &[&Transaction], state: &State) -> bool {
     committed().next().is_none() || left.iter().any(may_be_next)
 }
 
-/// The history of a store that now and then interleaves transactions, lies about outcomes, or garbles a list.
+/// Generates the history of a faulty store that occasionally interleaves transactions, misreports outcomes, or corrupts
+/// a list.
 fn random_history(random: &mut fastrand::Rng) -> Vec<Transaction> {
     let mut history = Vec::new();
     let mut schedule = Vec::new();

@@ -1,54 +1,57 @@
-//! Strict serializability over several keys: one order of all transactions agrees with real time and with every read.
+//! Checks strict serializability across keys: there must be a total order of all transactions that is consistent with
+//! real time and with every read.
 //!
-//! A put, a get and a snapshot are all transactions here. The caller numbers the *versions* of each key in the order of
-//! their writes, so no order has to be guessed. Each [`Dependency`] puts one transaction before another, and an order
-//! exists unless the dependencies form a cycle. Time and memory grow about linearly with the reads and writes.
+//! Puts, gets and snapshots all count as transactions here. The caller numbers the *versions* of each key in write
+//! order, so no order has to be guessed. Each [`Dependency`] orders one transaction before another, and a total order
+//! exists unless the dependencies form a cycle. Time and memory are roughly linear in the number of reads and writes.
 //!
-//! A history may be incomplete. A version that was read, but that no transaction wrote, counts as written at an unknown time.
+//! A history may be incomplete. A version that was read but not written by any recorded transaction is treated as
+//! written at an unknown time.
 
 mod weakest;
 
 use std::{collections::BTreeMap, fmt};
 
-/// An operation that claims to take effect at one moment between its call and its answer.
+/// An operation that must appear to take effect atomically at some point between its invocation and its response.
 #[derive(Clone, Debug)]
 pub struct Transaction<K> {
-    /// Its name in a report.
+    /// The name by which reports refer to the transaction.
     pub name: String,
-    /// The time of its call.
+    /// The time at which the transaction was invoked.
     pub invoked: u64,
-    /// The time of its answer, or `None` if it may have taken effect at any later time.
+    /// The time of the transaction's response, or `None` if it may have taken effect at any time after its invocation.
     pub completed: Option<u64>,
-    /// The keys that it read, each with the version that it saw. Absence needs a version too.
+    /// The keys that the transaction read, each with the version it observed. An absent key must have a version number
+    /// too.
     pub reads: Vec<(K, u64)>,
-    /// The keys that it wrote, each with the version that it made. Versions may have gaps.
+    /// The keys that the transaction wrote, each with the version it created. Version numbers may have gaps.
     pub writes: Vec<(K, u64)>,
 }
 
-/// Transactions of which each must precede the next, and the last the first.
+/// A dependency cycle: each transaction must precede the next, and the last must precede the first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cycle {
-    /// The name of each, and why it precedes the next.
+    /// The name of each transaction in the cycle, with the reason it must precede the next.
     pub steps: Vec<(String, Dependency)>,
 }
 
-/// The reason why a transaction precedes another.
+/// The reason one transaction must precede another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dependency {
-    /// It was answered before the other was called.
+    /// The first transaction completed before the second was invoked.
     RealTime,
-    /// The other read its write.
+    /// The second transaction read a value that the first wrote.
     WriteRead,
-    /// The other overwrote its write.
+    /// The second transaction overwrote a value that the first wrote.
     WriteWrite,
-    /// The other overwrote what it read.
+    /// The second transaction overwrote a value that the first read (an anti-dependency).
     ReadWrite,
 }
 
-/// Checks that one order explains all transactions.
+/// Checks that the transactions in `history` are strictly serializable.
 ///
 /// # Errors
-/// A short cycle, if there is no such order.
+/// Returns a short dependency cycle if they are not.
 pub fn check<K: Ord + fmt::Debug>(history: &[Transaction<K>]) -> Result<(), Cycle> {
     let mut graph = Graph::default();
     for transaction in history {
@@ -60,18 +63,19 @@ pub fn check<K: Ord + fmt::Debug>(history: &[Transaction<K>]) -> Result<(), Cycl
     graph.node_on_a_cycle().map_or(Ok(()), |node| Err(graph.shortest_cycle_through(node)))
 }
 
-/// The first nodes are the transactions, in the order of the history.
+/// A dependency graph of transactions. The first nodes are the transactions in history order, followed by auxiliary
+/// nodes.
 #[derive(Default)]
 pub(super) struct Graph {
-    /// A node without a name only joins edges, as a point in time does.
+    /// The name of each node, or `None` for an auxiliary node that only connects edges, such as a point in time.
     names: Vec<Option<String>>,
     edges: Vec<Vec<(usize, Dependency)>>,
 }
 
-/// The nodes that have used one version of a key.
+/// The graph nodes that wrote or read one version of a key.
 #[derive(Default)]
 struct Version {
-    /// More than one is a violation.
+    /// The nodes that wrote this version. More than one writer is a violation.
     writers: Vec<usize>,
     readers: Vec<usize>,
 }
@@ -89,7 +93,8 @@ impl Graph {
         }
     }
 
-    /// An edge for each pair would take quadratic room, so the edges lead through a chain of the answers' times.
+    /// Adds real-time dependencies, given each transaction's invocation and completion time. An edge per pair would
+    /// take quadratic space, so the edges go through a chain of auxiliary nodes for the completion times.
     pub(super) fn add_real_time(&mut self, spans: impl Iterator<Item = (u64, Option<u64>)> + Clone) {
         let mut times = BTreeMap::new();
         for (node, (_, completed)) in spans.clone().enumerate() {
@@ -136,7 +141,8 @@ impl Graph {
         }
     }
 
-    /// Searches depth first, without recursion: a path may be as long as the history.
+    /// Returns a node that lies on a cycle, if any. The depth-first search is iterative, because a path can be as long
+    /// as the history.
     fn node_on_a_cycle(&self) -> Option<usize> {
         let mut unvisited: Vec<_> = self.edges.iter().map(|edges| edges.iter()).collect();
         let mut is_on_path = vec![false; self.edges.len()];

@@ -1,7 +1,8 @@
-//! Finds a short cycle that breaks the weakest level of isolation, which says most about the bug.
+//! Finds a short cycle that violates the weakest possible isolation level, since that says the most about the
+//! underlying bug.
 //!
-//! Whether there is a cycle is always decided, in linear time. Only the search for a shorter one, or for one with a
-//! single anti-dependency, has a budget.
+//! Whether any cycle exists is always decided, in linear time. Only the search for a shorter cycle, or for one with a
+//! single anti-dependency, has a work limit.
 
 use std::{
     cmp::Reverse,
@@ -13,12 +14,13 @@ use super::{
     Graph,
 };
 
-/// After so many edges, a search takes the best cycle that it has.
+/// Maximum number of edges that a cycle search visits before it settles for the best cycle found so far.
 const VISITS_MAX: usize = 2_000_000;
-/// The number of cycles of which a search takes the shortest.
+/// Maximum number of cycles that a search collects before it picks the shortest.
 const CANDIDATES_MAX: usize = 200;
 
-/// For G0, G1c, G-single and G2: one edge that the cycle must have, and what its other edges may be.
+/// The cycle patterns for G0, G1c, G-single and G2: the kind of edge that the cycle must contain, and the kinds allowed
+/// for its other edges.
 const CLASSES: [(Dependency, &[Dependency]); 4] = [
     (WriteWrite, &[WriteWrite]),
     (WriteRead, &[WriteWrite, WriteRead]),
@@ -26,11 +28,12 @@ const CLASSES: [(Dependency, &[Dependency]); 4] = [
     (ReadWrite, &[WriteWrite, WriteRead, ReadWrite]),
 ];
 
-/// Nodes, each with the reason why it precedes the next.
+/// A path in the dependency graph: each node with the dependency that leads to the next.
 type Path = Vec<(usize, Dependency)>;
 
 impl Graph {
-    /// The named nodes of a cycle, if there is any.
+    /// Returns a short cycle of the weakest anomaly class in the graph, without auxiliary nodes, or `None` if the graph
+    /// is acyclic.
     pub(crate) fn weakest_cycle(&self) -> Option<Path> {
         self.node_on_a_cycle()?;
         [&[][..], &[RealTime]].into_iter().find_map(|time| {
@@ -47,8 +50,8 @@ impl Graph {
             return None;
         }
 
-        // One stale read can put most of a history on cycles. The other edges never lead to a higher rank, so the
-        // candidate that climbs most is the likeliest to have a way back.
+        // A single stale read can put most of a history on cycles. The other edges never lead to a higher rank, so the
+        // candidate edge that gains the most rank is the most likely to have a path back.
         let ranks = self.components(others);
         candidates.retain(|&(from, to)| ranks[to] >= ranks[from]);
         candidates.sort_by_key(|&(from, to)| Reverse(ranks[to] - ranks[from]));
@@ -72,14 +75,15 @@ impl Graph {
         cycles.into_iter().min_by_key(Vec::len)
     }
 
-    /// A path of at least one edge, without its last node.
+    /// Finds a short path of at least one edge from `start` to `goal`, using only edges that `may_follow` accepts. The
+    /// result omits the final node.
     pub(super) fn shortest_path(
         &self,
         start: usize,
         goal: usize,
         mut may_follow: impl FnMut(usize, Dependency) -> bool,
     ) -> Option<Path> {
-        // Nodes without a name don't lengthen the report, so they go to the front of the queue.
+        // Auxiliary nodes don't appear in the report, so they go to the front of the queue.
         let mut parents = HashMap::new();
         let mut queue = VecDeque::from([start]);
         while !parents.contains_key(&goal) {
@@ -101,15 +105,15 @@ impl Graph {
         Some(path)
     }
 
-    /// The strongly connected component of each node along these kinds of edges: Tarjan's algorithm without recursion.
-    /// No such edge leads to a component with a higher number.
+    /// Returns the strongly connected component of each node, considering only edges of the given `kinds`. Uses an
+    /// iterative version of Tarjan's algorithm. Components are numbered so that no such edge leads to a higher number.
     fn components(&self, kinds: &[Dependency]) -> Vec<usize> {
         let mut components = vec![None; self.edges.len()];
         let mut count = 0;
-        // For each visited node, the lowest place on the stack that it is known to reach.
+        // For each visited node, the lowest stack position known to be reachable from it.
         let mut lowest = vec![None; self.edges.len()];
         let mut stack = Vec::new();
-        // Each node of the current path, with its place on the stack and its next edge.
+        // The nodes on the current path, each with its stack position and the index of its next edge.
         let mut path = Vec::new();
 
         for root in 0..self.edges.len() {
@@ -120,7 +124,7 @@ impl Graph {
                     stack.push(node);
                 }
                 match self.edges[node].get(edge) {
-                    // The edge is looked at again once its target is done.
+                    // Revisit this edge once its target is finished.
                     Some(&(next, kind)) if kinds.contains(&kind) && lowest[next].is_none() => {
                         path.extend([(node, place, edge), (next, stack.len(), 0)]);
                     }

@@ -1,9 +1,9 @@
-//! Finds a small set of operations of a register's log that no order explains.
+//! Shrinks a non-linearizable register history to a small counterexample.
 //!
-//! The search begins where the search for an order got stuck, and takes the operation that could not follow, the
-//! operations shortly before it, and all on which these depend. It leaves out operations that ended long before,
-//! failed, or wrote a value that none of the others saw. An order of the whole log would also order this set, so the
-//! set proves the violation. The work is bounded in steps of the search.
+//! Shrinking starts where the linearizability search got stuck. It takes the operation that couldn't be placed, the
+//! operations shortly before it, and everything these depend on. It omits operations that completed much earlier, that
+//! failed, or that wrote a value that none of the others observed. Any valid order of the full history would also be
+//! valid for this subset, so the subset proves the violation. The total work is bounded by a limit on search steps.
 
 use std::{
     cmp::Reverse,
@@ -19,29 +19,30 @@ use crate::{
     },
 };
 
-/// Steps after which one trial is given up.
+/// Maximum number of search steps for checking one candidate subset.
 const TRIAL_STEPS_MAX: u64 = 100_000;
-/// Steps of all trials together. After them the set is shown as it is.
+/// Maximum number of search steps for all shrinking attempts together. When it is reached, the current subset is
+/// reported as is.
 const STEPS_MAX: u64 = 2_000_000;
 
-/// Operations that no order explains.
+/// A small set of register operations that is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MinimalHistory {
-    /// The operations, in the order of their calls.
+    /// The operations of the counterexample, in invocation order.
     pub operations: Vec<RegisterOperation>,
-    /// Whether a smaller set may exist, because the search for one was given up.
+    /// Whether shrinking hit its step limit, in which case a smaller counterexample may exist.
     pub hit_step_limit: bool,
-    /// Steps that the search took.
+    /// Number of search steps spent on finding the counterexample.
     pub steps: u64,
 }
 
-/// Returns operations that no order explains; `None` if none are found within the steps. `furthest` is the furthest
-/// point of the search for an order.
+/// Returns a small non-linearizable subset of `operations`, or `None` if none is found within the step limit.
+/// `furthest` is the partial order with which the linearizability search got furthest.
 pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<MinimalHistory> {
     let all = steps(operations);
     let stuck = stuck_at(&all, furthest)?;
-    // With many operations of unknown outcome the search may get stuck long before the violation. Each answer is
-    // examined then.
+    // With many operations of unknown outcome, the search can get stuck long before the violation. In that case, try
+    // each completed read and compare-and-set in turn.
     core_at(operations, stuck.id as usize, usize::MAX, 0).or_else(|| {
         let mut steps = 0;
         all.must.iter().filter(|step| !matches!(step.effect, RegisterEffect::Write(_))).find_map(|step| {
@@ -51,12 +52,13 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
     })
 }
 
-/// The same, with the operation that was called at this event as the last, and up to this many operations before it.
+/// Searches for a counterexample that ends with the operation invoked at event `last`, starting from up to `before_max`
+/// preceding operations. `steps` is the number of search steps already spent.
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = truncate_at(operations, end);
     let mut trials = Shrinker { last, steps, hit_step_limit: false };
-    // A write without a condition depends on nothing.
+    // Try unconditional writes first, because they have no dependencies.
     let is_plain =
         |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
     let kept = trials.near(&beginning, before_max, is_plain);
@@ -66,14 +68,15 @@ fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, ste
 }
 
 struct Shrinker {
-    /// The call of the operation that is not explained.
+    /// The invocation event of the operation that can't be linearized.
     last: usize,
     steps: u64,
     hit_step_limit: bool,
 }
 
 impl Shrinker {
-    /// The last operation with as few as possible of the latest before it that are of this kind, and all that these depend on.
+    /// Finds a non-linearizable subset that consists of the last operation, as few as possible of the most recent
+    /// preceding operations that match `is_meant`, and everything these depend on.
     fn near(
         &mut self,
         beginning: &[RegisterOperation],
@@ -101,13 +104,13 @@ impl Shrinker {
     fn has_no_order(&mut self, operations: &[RegisterOperation]) -> bool {
         let left = STEPS_MAX.saturating_sub(self.steps);
         let trial = attempt(&steps(operations), NIL, left.min(TRIAL_STEPS_MAX));
-        // The preparation costs about a step for each operation.
+        // Preparing the search costs about one step per operation.
         self.steps += trial.steps + operations.len() as u64;
         self.hit_step_limit |= trial.verdict == Verdict::Undecided;
         matches!(trial.verdict, Verdict::NotLinearizable(_))
     }
 
-    /// Leaves out operations that are not needed, in ever smaller pieces.
+    /// Shrinks the counterexample `kept` by removing unnecessary operations in progressively smaller chunks.
     fn remove_unneeded(
         &mut self,
         mut kept: Vec<RegisterOperation>,
@@ -136,7 +139,7 @@ impl Shrinker {
                 }
             }
 
-            // A drop can make another operation unnecessary, so passes over single operations repeat until one drops
+            // Removing one operation can make another unnecessary, so repeat the single-operation pass until it removes
             // nothing.
             if piece > 1 {
                 piece = piece.div_ceil(2);
@@ -147,15 +150,15 @@ impl Shrinker {
     }
 }
 
-/// Whether all other operations can be left out, including earlier ones: a remaining operation may need them again
-/// after another was left out.
+/// Returns whether `left` contains the operation `last` and every operation of `beginning` that it depends on.
+/// Previously removed operations are checked too, because removing another operation can make them necessary again.
 fn has_all_dependencies(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
     let needs = NeededValues::of(left);
     let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
     is_left(last) && beginning.iter().all(|operation| needs.is_removable(operation) || is_left(operation.event))
 }
 
-/// The operations called at these events, and all whose values any of them may have seen.
+/// Returns the operations invoked at `events`, plus, transitively, all writes whose values they may have observed.
 fn with_dependencies(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
     loop {
         let kept: Vec<_> = operations.iter().filter(|operation| events.contains(&operation.event)).cloned().collect();
@@ -169,7 +172,7 @@ fn with_dependencies(operations: &[RegisterOperation], mut events: HashSet<usize
     }
 }
 
-/// The facts known at an event: calls and ends at later events are ignored.
+/// Returns the history as it was known at `event`, without any later invocations or completions.
 fn truncate_at(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOperation> {
     let mut kept: Vec<_> = operations.iter().filter(|operation| operation.event <= event).cloned().collect();
     for operation in &mut kept {
@@ -178,16 +181,18 @@ fn truncate_at(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOp
     kept
 }
 
-/// The values that the remaining operations need, which shows the writes that are not needed.
+/// The values that a subset of operations observes, which determines the writes that can be removed.
 struct NeededValues<'a> {
-    /// For each value that an operation finds or compares with, the event up to which its writes can't be the one that
-    /// was seen, since another write lies between; 0 if every write may be.
+    /// For each value that an operation reads or compares against, a cutoff event. A write of the value that completed
+    /// before the cutoff can't be the observed one, because another write came in between. 0 if any write of the value
+    /// could be.
     superseded: HashMap<&'a Option<String>, usize>,
 }
 
 impl<'a> NeededValues<'a> {
     fn of(left: &'a [RegisterOperation]) -> Self {
-        // The writes that happened, sorted by their ends, each with the latest call among those up to it.
+        // The successful writes sorted by completion, each paired with the latest invocation among the writes up to and
+        // including it.
         let mut writes: Vec<(usize, usize)> = left.iter().filter_map(completed_write).collect();
         writes.sort_unstable();
         let mut latest = 0;
@@ -210,8 +215,8 @@ impl<'a> NeededValues<'a> {
         Self { superseded }
     }
 
-    /// Whether an order of the whole stays valid without this operation: the operation changes nothing, or no other
-    /// sees its value.
+    /// Returns whether removing `gone` preserves every valid order, because it doesn't change the register or no
+    /// remaining operation can observe its value.
     fn is_removable(&self, gone: &RegisterOperation) -> bool {
         let leaves = match &gone.call {
             RegisterCall::Read(_) => return true,
@@ -225,7 +230,8 @@ impl<'a> NeededValues<'a> {
     }
 }
 
-/// End and call of a write that happened.
+/// Returns the completion and invocation events of a successful write or compare-and-set, or `None` for any other
+/// operation.
 fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {
         (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.event)),
@@ -237,14 +243,15 @@ fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
 mod tests {
     use super::*;
 
-    /// A log of one register under load: each process calls again as soon as it has an answer. Every answer is right.
+    /// Generates a linearizable history of one busy register, in which each process issues a new operation as soon as
+    /// its previous one completes.
     fn busy(operations: usize, processes: usize, seed: u64) -> Vec<RegisterOperation> {
         let mut rng = fastrand::Rng::with_seed(seed);
         let value = |rng: &mut fastrand::Rng| Some(rng.u8(0..5).to_string());
         let mut held = None;
         let mut log: Vec<RegisterOperation> = Vec::new();
 
-        // The open call of each process, and whether it has taken effect.
+        // Each process's in-flight operation, and whether it has taken effect.
         let mut open: Vec<Option<(usize, bool)>> = vec![None; processes];
 
         for event in 1.. {
@@ -289,7 +296,7 @@ mod tests {
                 RegisterCall::Cas(..) => End::Fail,
             };
 
-            // The call has taken effect. The event of its answer is filled in at the next step of this process.
+            // The operation has taken effect. Its completion event is filled in on the process's next step.
             log[place].end = Some((usize::MAX, end));
             open[process] = Some((place, true));
         }

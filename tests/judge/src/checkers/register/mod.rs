@@ -1,8 +1,8 @@
-//! Judges histories of plain registers with compare-and-set, as Jepsen logs them.
+//! Checks linearizability of plain compare-and-set register histories, as logged by Jepsen.
 //!
-//! Values repeat and have no revision, so the search has more branches than on our own histories. It still takes a read
-//! of the current value at once, and treats writes of unknown outcome with the same effect as one. It ignores
-//! writes of unknown outcome whose value no operation can have observed.
+//! Values can repeat and have no revisions, so the search branches more than on kv's own histories. It still applies a
+//! read of the current value immediately, and treats writes with an unknown outcome and the same effect as
+//! interchangeable. It ignores writes with an unknown outcome whose value no operation can have observed.
 
 mod core;
 
@@ -25,15 +25,16 @@ use crate::{
 
 pub use self::core::MinimalHistory;
 
-/// Steps after which the search is given up. A step takes about 100 ns.
+/// Maximum number of steps in the linearizability search for a register. A step takes about 100 ns.
 pub const STEPS_MAX: u64 = 20_000_000;
-/// Steps after which the search looks for a violation where it is stuck, before it goes on.
+/// Step limit of the first, short search. If it is reached, the checker looks for a violation near where the search got
+/// stuck before it runs the full search.
 const FIRST_STEPS_MAX: u64 = 200_000;
 
-/// The value of the register before any write.
+/// The interned value `nil`, which a register holds before any write.
 const NIL: usize = 0;
 
-/// The effect of a step on the register. Values are numbers, [`NIL`] among them.
+/// The effect of an operation on a register. Values are interned as numbers, including [`NIL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RegisterEffect {
     Read(usize),
@@ -69,18 +70,18 @@ impl Model for RegisterEffect {
     }
 }
 
-/// The result of judging a register.
+/// The result of checking a register's history for linearizability.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterVerdict {
-    /// An order explains it.
+    /// The history is linearizable.
     Ok,
-    /// No order explains these.
+    /// The history is not linearizable, as the contained operations show.
     Violated(MinimalHistory),
-    /// The search was given up.
+    /// The search hit its step limit without reaching a result.
     Undecided,
 }
 
-/// Judges a history.
+/// Checks whether the history of a register that starts as `nil` is linearizable.
 #[must_use]
 pub fn judge(operations: &[RegisterOperation]) -> RegisterVerdict {
     let all = steps(operations);
@@ -104,14 +105,15 @@ pub fn judge(operations: &[RegisterOperation]) -> RegisterVerdict {
 /// The value that registers hold before their first write.
 #[derive(Clone, Debug, Default)]
 pub enum InitialValue {
-    /// Nobody has said it. It is `nil`, but many tests begin with 0, so a history that fits 0 is no violation.
+    /// No initial value was specified, so `nil` is assumed. Many tests start with 0, so a history that is only valid
+    /// for 0 is reported as undecided instead of as a violation.
     #[default]
     Assumed,
-    /// This one; `None` is `nil`.
+    /// The initial value was specified explicitly. `None` means `nil`.
     Given(Option<String>),
 }
 
-/// Judges a history whose register holds this value at first.
+/// Checks whether the history of a register with the initial `value` is linearizable.
 fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> RegisterVerdict {
     let Some(value) = value else { return judge(operations) };
     let call = RegisterCall::Write(Some(value.to_owned()));
@@ -124,7 +126,8 @@ fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> Register
     judge(&std::iter::once(first).chain(later).collect::<Vec<_>>())
 }
 
-/// Judges each register up to the first violation. Returns the verdict on all, and a report for a terminal.
+/// Checks each register for linearizability, stopping at the first violation. Returns the overall result and a report
+/// for the terminal.
 #[must_use]
 pub fn judge_all(
     registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>,
@@ -140,7 +143,8 @@ pub fn judge_all(
         return (super::Verdict::Undecided, out + "verdict  UNDECIDED, which is no pass: no operation has succeeded\n");
     }
 
-    // Writes alone fit any order, so a history has shown nothing if all its attempts to look have failed.
+    // Writes alone are consistent with any order, so a history proves nothing if none of its reads and compare-and-sets
+    // succeeded.
     let looks = || registers.values().flatten().filter(|operation| !matches!(operation.call, RegisterCall::Write(_)));
     if looks().next().is_some() && !looks().any(|operation| matches!(operation.end, Some((_, End::Ok)))) {
         let why = "no read and no compare-and-set has succeeded";
@@ -183,7 +187,7 @@ pub fn judge_all(
     (super::Verdict::Ok, out + "verdict  ok: linearizability: some order of the operations explains every answer\n")
 }
 
-/// Events of the register, certain and possible.
+/// Converts register operations into search steps: those that must take effect and those that may.
 fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
     let mut steps = Steps::default();
     let mut names = ValueInterner::default();
@@ -206,10 +210,11 @@ fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
     steps
 }
 
-/// Removes the optional steps whose value no required step observes, directly or through optional compare-and-sets.
+/// Removes the optional steps whose value no required step observes, either directly or through optional
+/// compare-and-sets.
 ///
-/// The verdict stays the same: in a valid order, each remaining read or compare-and-set finds a value that a remaining
-/// step wrote, so the order is still valid without the removed steps.
+/// This doesn't change the result: in a valid order, each remaining read or compare-and-set observes a value written by
+/// a remaining step, so the order is still valid without the removed steps.
 fn drop_unobserved(steps: &mut Steps<RegisterEffect>) {
     let mut sources: HashMap<usize, Vec<usize>> = HashMap::new();
     for step in &steps.may {
@@ -270,7 +275,7 @@ mod tests {
         assert!(matches!(then(":info", 3), RegisterVerdict::Violated(_)));
     }
 
-    /// Forty calls that time out, generated from the numbers 100 to 139.
+    /// Returns a Jepsen log of 40 operations that time out, generated by applying `call` to the numbers 100 to 139.
     fn timeouts(call: impl Fn(u32) -> String) -> String {
         (100..140).map(|n| format!("{n} :invoke {0}\n{n} :info {0}\n", call(n))).collect()
     }
@@ -308,7 +313,8 @@ mod tests {
         );
     }
 
-    /// Tries every order of the remaining operations, without any of the search's shortcuts.
+    /// Returns whether the `remaining` operations are linearizable from `value`, by trying every order without any of
+    /// the real search's optimizations.
     fn has_order(remaining: &[&RegisterOperation], value: &Option<String>) -> bool {
         let ends = remaining.iter().filter_map(|operation| operation.end.filter(|(_, end)| *end == End::Ok));
         let Some(first_end) = ends.map(|(event, _)| event).min() else { return true };
@@ -336,7 +342,7 @@ mod tests {
                     _ => RegisterCall::Cas(value(&mut rng), value(&mut rng)),
                 };
                 let is_unknown = !matches!(call, RegisterCall::Read(_)) && rng.u8(0..3) > 0;
-                // All events are distinct, and an operation overlaps up to two later ones.
+                // All events are distinct, and an operation overlaps with up to two later ones.
                 let event = 10 * number;
                 let end = (event + 10 * rng.usize(0..3) + number + 1, if is_unknown { End::Info } else { End::Ok });
                 RegisterOperation { event, lines: [event; 2], process: number.to_string(), call, end: Some(end) }

@@ -1,7 +1,8 @@
-//! Known anomalies of stores, each as a small history that some promise must refuse, and similar histories that are
-//! legal.
+//! Known consistency anomalies, each as a small history that must violate some guarantee, along with similar histories
+//! that are legal.
 //!
-//! The tests of single judges are in `tests`. These only check that an anomaly is found, and by which promise.
+//! The individual checkers are tested in the parent `tests` module. These tests only verify that each anomaly is
+//! detected, and under which guarantee.
 
 use crate::{
     checkers::*,
@@ -29,7 +30,7 @@ fn assert_good(history: &str) {
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&run, &judged));
 }
 
-/// Two puts of one key, one after the other.
+/// A history with two sequential puts to the same key.
 const TWO_PUTS: &str = "0 c1 1@0 put k a sync => 2@100 written 1\n1 c1 3@200 put k b sync => 4@300 written 2\n";
 
 fn after_two_puts(then: &str) -> String {
@@ -48,7 +49,7 @@ fn stale_reads_and_reads_from_the_future() {
     );
     assert_good(&after_two_puts("get k linearizable => 6@500 read 2:b age:0"));
     assert_good(&after_two_puts("get k stale => 6@500 read 1:a age:400"));
-    // A client that asks for no more may see the older of two states later.
+    // With stale reads, a client may observe an older state after a newer one.
     assert_good(&format!(
         "{}3 c2 7@500 get k stale => 8@600 read 1:a age:500\n",
         after_two_puts("get k stale => 6@500 read 2:b age:10")
@@ -82,7 +83,7 @@ fn what_a_write_is_told_of_the_entry_before_and_of_its_own_revision() {
     }
     assert_good(&after_two_puts("put k c previous sync => 6@500 written 7 entry:2:b"));
     assert_good(&after_two_puts("delete k previous sync => 6@500 written 7 entry:2:b"));
-    // A deleted key is absent, so there is nothing to change.
+    // The key is already absent, so the delete changes nothing.
     let absent = "0 c1 1@0 get k linearizable => 2@100 read absent age:0\n1 c1 3@200 delete k sync => 4@300 written";
     assert_bad(Guarantee::Order, &format!("{absent} 3\n"));
     assert_good(&format!("{absent} 0\n"));
@@ -132,14 +133,14 @@ fn writes_of_unknown_outcome_take_effect_late_and_not_twice() {
         assert_bad(promise, &late("put k a sync", ["5:b", "7:a", "5:b"]));
     }
     assert_bad(Guarantee::Once, &late("put k a sync", ["4:a", "5:b", "7:a"]));
-    // Deleted before the put, seen by a fourth read, and again after it.
+    // A delete with an unknown outcome is observed before the second put, so it can't take effect again after that put.
     let first = "0 c0 1@0 put k o sync => 2@9 written 1\n1 c1 3@10 delete k sync => 4@90 failed Timeout Unknown\n\
                  2 c0 5@100 get k linearizable => 6@110 read absent age:0\n3 c1 7@200 put k b sync => 8@300 written 5\n";
     assert_good(&format!("{first}4 c0 9@400 get k linearizable => 10@410 read 5:b age:0\n"));
     assert_bad(Guarantee::Order, &format!("{first}4 c0 9@400 get k linearizable => 10@410 read absent age:0\n"));
 }
 
-/// An async write of one key at index 5 of term 2.
+/// A history with a single async write, accepted at index 5 of term 2.
 const EARLY: &str = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n";
 
 #[test]
@@ -148,8 +149,8 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
         format!("9 c2 {event}@900 get k linearizable => {}@990 read {found} age:0\n", event + 1)
     };
 
-    // Another key's write stands further on in the same leader's log, and is done. So the first write is known to be
-    // kept, even if no client asked about it.
+    // The same or a later position in this leader's log is known to be committed, for example by a write to another
+    // key. So the first write is durable, even if no client asked about it.
     for kept in [
         "1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n",
         "1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n2 c1 5@310 wait_durable 1/2/6 => 6@320 durable\n",
@@ -158,7 +159,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
     ] {
         assert_bad(Guarantee::Order, &format!("{EARLY}{kept}{}", read(10, "absent")));
         assert_good(&format!("{EARLY}{kept}{}", read(10, "1:a")));
-        // The write may take effect between the read and the answer that reveals it.
+        // The write may take effect between the read and the response that shows it to be durable.
         assert_good(&format!(
             "{EARLY}3 c2 3@100 get k linearizable => 13@990 read absent age:0\n{}",
             kept.replace("c1 3@", "c1 14@1")
@@ -168,12 +169,12 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
         ));
     }
 
-    // The writes of another leader, and earlier ones of this leader, prove nothing.
+    // Writes under another leader, and earlier writes under this leader, prove nothing.
     for other in ["written 2 1/3/6", "written 2 1/2/4", "written 2 2/2/6"] {
         assert_good(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 {other}\n{}", read(10, "absent")));
     }
 
-    // The violation shows the early write, the later write that was kept, and the read that did not find the first.
+    // The counterexample has the async write, the later durable write, and the read that missed the async write.
     let lost = run(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n{}", read(10, "absent")));
     let judged = judge(&lost);
     let shown: Vec<_> =
@@ -199,7 +200,7 @@ fn a_shard_has_one_log() {
     assert_bad(Guarantee::Suffix, &two("1/2/6", "1/3/6"));
     assert_bad(Guarantee::Suffix, &two("1/3/5", "1/2/6"));
     assert_bad(Guarantee::Suffix, &two("1/2/6", "1/3/5"));
-    // Many writes go into one entry.
+    // Several writes can share one log entry.
     assert_good(&two("1/2/6", "1/2/6"));
     assert_good(&two("1/2/6", "1/3/7"));
     assert_good(&two("1/2/6", "2/1/6"));
@@ -207,8 +208,8 @@ fn a_shard_has_one_log() {
 
 #[test]
 fn a_revision_that_a_condition_met_is_one_of_its_key() {
-    // Revision 2 is another key's in the same shard. The order of `k` alone would allow this history, but the shard's
-    // revisions do not.
+    // Revision 2 belongs to another key in the same shard. Linearizability of `k` alone would allow this history, but
+    // the shard's revisions don't.
     let met = |what: &str| {
         format!(
             "0 c1 1@0 put k a sync 1/1/1 => 2@100 written 1 1/2/5\n1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n\
@@ -261,7 +262,7 @@ fn the_last_look_is_held_against_what_was_told_before_it() {
         let report = text::report(&run, &judged);
         (judged.verdict(), report)
     };
-    // Another client goes on writing, and is answered after the last read was called.
+    // Another client keeps writing, and gets its response after the final read was invoked.
     let (verdict, report) = judged(&format!(
         "{TWO_PUTS}2 c2 6@400 get k linearizable => 8@500 read 2:b age:0\n3 c1 7@400 put k c sync => 9@500 written 3\n"
     ));

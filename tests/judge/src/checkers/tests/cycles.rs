@@ -1,4 +1,4 @@
-//! Histories over several keys. Most of the wrong ones are linearizable for each key alone.
+//! Tests of multi-key histories. Most of the invalid ones are linearizable for each key individually.
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ fn write(name: &str, time: Range<u64>, versions: &[(char, u64)]) -> Transaction<
     Transaction { writes: versions.to_vec(), ..read(name, time, &[]) }
 }
 
-/// The sorted names of the transactions in the cycle.
+/// Checks a history that must be invalid, and returns the sorted names of the transactions in the reported cycle.
 fn refused(history: &[Transaction<char>]) -> Vec<String> {
     let mut names: Vec<_> = check(history).unwrap_err().steps.into_iter().map(|(name, _)| name).collect();
     names.sort();

@@ -1,4 +1,4 @@
-//! A history that is written in Jepsen's form is judged as a register in the same way.
+//! Tests that a history exported in Jepsen's format gives the same result when it is read back and checked.
 
 use crate::{
     checkers::{

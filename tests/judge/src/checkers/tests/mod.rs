@@ -1,5 +1,5 @@
-//! Each promise is judged: a run that keeps it passes, and a run with a planted fault fails with the operations that
-//! prove it.
+//! Tests each guarantee: a run that upholds it passes, and a run with an injected violation fails with the expected
+//! counterexample.
 
 mod anomalies;
 mod cycles;
@@ -15,7 +15,7 @@ fn run(history: &str) -> Run {
     Run { history: history.parse().unwrap(), ..Run::default() }
 }
 
-/// The promises that are broken, each with the numbers of the operations that show it.
+/// Checks a run, and returns each violated guarantee with the ids of the operations in its counterexample.
 fn broken(run: &Run) -> Vec<(Guarantee, Vec<u64>)> {
     let judged = judge(run);
     let shown = |violated: &Counterexample| violated.operations.iter().map(|operation| operation.id).collect();
@@ -71,7 +71,7 @@ fn answers_without_an_order_are_bad() {
         Guarantee::Order,
         &[1, 2, 3],
     );
-    // A stale read of an entry that was deleted for longer than the answer says.
+    // A stale read of an entry that was overwritten longer ago than the reported age.
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
@@ -276,7 +276,7 @@ fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&good, &judged));
     assert_eq!(good, generate::run(shape), "the same seed gives the same run");
     let mut operations = good.history.operations().to_vec();
-    // A late get of a key receives the answer that an early one had.
+    // Give a late get of a key the response of an early one.
     let is_latest = |operation: &Operation| operation.to_string().contains(" linearizable => ");
     let late = operations
         .iter()
@@ -296,7 +296,8 @@ fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
 
 #[test]
 fn a_search_that_explodes_is_given_up_and_is_no_pass() {
-    // There is no order, and the proof needs all subsets of the writes of unknown outcome.
+    // The history is not linearizable, but proving that requires trying all subsets of the writes with an unknown
+    // outcome.
     let mut history = "80 c1 1@0 put k u sync => never\n".to_owned();
     for i in 0..40 {
         history += &format!("{i} c{i} {}@0 put k v{i} if=rev:{} sync => never\n", i + 2, i + 20);

@@ -1,22 +1,24 @@
-//! Linearizability per key (Herlihy and Wing 1990): one order of the operations explains every answer, and in that
-//! order each operation takes effect at one moment between its call and its answer.
+//! Checks per-key linearizability (Herlihy and Wing 1990): there must be a total order of the operations that explains
+//! every response, and in which each operation takes effect atomically between its invocation and its response.
 //!
-//! The checker is Wing and Gong's search with Lowe's memo of configurations. The details in our answers leave it almost
-//! no branches. [`steps`] sorts the operations of a key into those that must, may and must not take effect. [`search`]
-//! looks for an order. [`shrink`] reduces a history without one to its core.
+//! The checker uses Wing and Gong's search with Lowe's memoization of configurations. kv's responses contain enough
+//! detail that the search rarely branches. [`steps`] classifies a key's operations into those that must, may and must
+//! not take effect. [`search`] looks for a valid order. [`shrink`] reduces a non-linearizable history to a small
+//! counterexample.
 //!
-//! The operations mean the following:
-//! - a linearizable get, a conflict and a successful write must take effect between call and answer;
-//! - a bounded or stale get must have been true at some moment that lies no further before its call than the age in its
-//!   answer;
-//! - a write with an unknown outcome (an error that says so, no answer, or an async acknowledgement) may take effect at
-//!   any moment after its call, or never. If its value was seen, it must have taken effect before that;
-//! - a write that `wait_durable` called durable must have taken effect before that answer;
-//! - a write that was not applied, or that `wait_durable` called lost, must not take effect, and no read may ever see
-//!   its value;
-//! - revisions grow with every change of the key, and an entry keeps its revision.
+//! Operations are interpreted as follows:
 //!
-//! A search that is given up after [`STEPS_MAX`] steps counts as a violation, since nothing was proven.
+//! - A linearizable get, a failed condition and a successful write must take effect between invocation and response.
+//! - The result of a bounded or stale get must have been current at some point that precedes its invocation by no more
+//!   than the age in its response.
+//! - A write with an unknown outcome (an error that says so, no response, or an async acknowledgement) may take effect
+//!   at any time after its invocation, or never. If its value was observed, it must have taken effect before that.
+//! - A write that `wait_durable` reported as durable must have taken effect before that response.
+//! - A write that was not applied, or that `wait_durable` reported as lost, must not take effect, and no read may ever
+//!   observe its value.
+//! - Every change to the key gets a higher revision, and an entry's revision never changes.
+//!
+//! A search that hits the limit of [`STEPS_MAX`] steps counts as a violation, since it proved nothing.
 
 pub mod search;
 pub mod shrink;
@@ -28,17 +30,18 @@ use super::Violation;
 use crate::history::{Answer, Call, History, Moment, Name, Operation};
 use search::Verdict;
 
-/// The property's name.
+/// The name under which linearizability violations are reported.
 pub const NAME: &str = "linearizability";
 
-/// The number of steps after which the search for a key's order is given up and counts as a violation. A step takes
-/// about 100 ns.
+/// Maximum number of steps in the linearizability search for one key. Hitting the limit counts as a violation. A step
+/// takes about 100 ns.
 pub const STEPS_MAX: u64 = 50_000_000;
 
-/// Checks every key of a history.
+/// Checks that every key in a history is linearizable.
 ///
 /// # Errors
-/// The first key (in the order of keys) whose operations have no order, reduced to the operations that show it.
+/// Returns a violation for the first non-linearizable key, in key order, with a small set of operations that
+/// demonstrates it.
 pub fn check(history: &History) -> Result<(), Violation> {
     for (key, operations) in by_key(history) {
         let verdict = judge(&operations, STEPS_MAX);
@@ -49,13 +52,15 @@ pub fn check(history: &History) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Judges the operations of one key, including each `wait_durable` that concerns them.
+/// Checks whether the operations on one key are linearizable. `operations` must include the `wait_durable` calls for
+/// the key's writes.
 #[must_use]
 pub fn judge(operations: &[Operation], steps_max: u64) -> Verdict {
     judge_counting_steps(operations, steps_max).0
 }
 
-/// Does the same, and also returns the number of steps. The preparation counts as one step for each operation.
+/// Checks whether the operations on one key are linearizable, and also returns the number of search steps used.
+/// Preparation counts as one step per operation.
 fn judge_counting_steps(operations: &[Operation], steps_max: u64) -> (Verdict, u64) {
     let ready = operations.len() as u64;
     match steps::prepare(operations) {
@@ -87,8 +92,8 @@ fn explain(key: &Name, operations: Vec<Operation>, verdict: Verdict) -> Violatio
     Violation { property: NAME, what, at: at.unwrap_or(Moment::default()) }
 }
 
-/// The operations of each key in the order of their calls. A `wait_durable` belongs to every key with a write of its
-/// token.
+/// Groups a history's operations by key, in invocation order. Each `wait_durable` is appended to every key that has a
+/// write with its token.
 fn by_key(history: &History) -> BTreeMap<Name, Vec<Operation>> {
     let mut keys: BTreeMap<Name, Vec<Operation>> = BTreeMap::new();
     let mut keys_of_token: BTreeMap<_, Vec<Name>> = BTreeMap::new();

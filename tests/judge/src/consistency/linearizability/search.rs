@@ -1,19 +1,21 @@
-//! The search for an order: Wing and Gong's algorithm with Lowe's memo.
+//! The linearizability search: Wing and Gong's algorithm with Lowe's memoization.
 //!
-//! A configuration is the set of steps that took effect, and the register. A configuration that was visited before
-//! without success is not visited again. The set itself is never stored: each step has a random 128-bit number, a set
-//! is the exclusive or of its members' numbers, and the memo holds the hash of set and register. Two configurations
-//! could be confused only by a collision of 128 bits (below 10^-22 for 10^8 configurations).
+//! A configuration consists of the set of steps that have taken effect and the state of the register. A configuration
+//! that was already explored without success is not explored again. The set itself is never stored: each step has a
+//! random 128-bit number, a set is represented by the XOR of its members' numbers, and the memo holds a hash of the set
+//! and the register. Two configurations can only be confused by a 128-bit collision (a probability below 10^-22 for
+//! 10^8 configurations).
 //!
-//! Four observations leave the search almost no branches. None of them changes the verdict:
-//! - a step that only reads, and finds what its answer says, may as well take effect at once;
-//! - writes with known revisions take effect in the order of these;
-//! - unseen writes with an unknown outcome and the same effect are interchangeable, so the earliest goes first. They
-//!   are tried last, after all other possible steps have led nowhere;
-//! - a write with an unknown outcome that is immediately overwritten may as well not happen.
+//! Four optimizations remove almost all branching, and none of them changes the result:
 //!
-//! A [`Model`] defines the effect of a step on a state. This file has the one for our register with revisions;
-//! histories of other systems use a plain register.
+//! - A read-only step whose result matches the current state can take effect immediately.
+//! - Writes with known revisions take effect in revision order.
+//! - Unobserved writes with an unknown outcome and the same effect are interchangeable, so the earliest is used first.
+//!   They are only tried after all other possible steps have failed.
+//! - A write with an unknown outcome that would be overwritten immediately can be skipped.
+//!
+//! A [`Model`] defines the effect of a step on a state. This module implements it for kv's register with revisions.
+//! Histories from other systems use a plain register.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -22,24 +24,24 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::steps::{Change, Effect, Step, Steps};
 
-/// The most operations that are described of the longest beginning of an order.
+/// Maximum number of operations shown when describing the longest valid partial order.
 const DESCRIBED_MAX: usize = 12;
 
-/// The result of a search.
+/// The result of a linearizability search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// An order exists.
+    /// The operations have a valid order.
     Linearizable,
-    /// No order exists. Holds the operations of the beginning that came furthest.
+    /// No valid order exists. Holds the ids of the operations in the partial order that got furthest.
     NotLinearizable(Vec<u64>),
-    /// No order can exist, for a reason that needs no search.
+    /// No valid order exists, because of a contradiction that was found without searching. Holds its description.
     Impossible(String),
-    /// The search was given up.
+    /// The search hit its step limit without reaching a result.
     Undecided,
 }
 
 impl Verdict {
-    /// The verdict in words.
+    /// Returns a human-readable description of the result.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -57,24 +59,26 @@ impl Verdict {
     }
 }
 
-/// The effects of steps on a state.
+/// A sequential specification for the linearizability search. It is implemented by the type that describes a step's
+/// effect on the state.
 pub trait Model: Ord {
-    /// The state; its default is the initial one.
+    /// The state of the modelled object. Its default value is the initial state.
     type State: Copy + Eq + Default;
 
-    /// The state after a step, or `None` if the step can't happen there.
+    /// Returns the state after applying this step to `state`, or `None` if the step is impossible in that state.
     fn after(&self, state: Self::State) -> Option<Self::State>;
 
-    /// A hash of the state; collisions are so unlikely that they don't matter.
+    /// Returns a 128-bit hash of `state`. Collisions are assumed to be negligible.
     fn hash(state: &Self::State) -> u128;
 
-    /// Whether the step may happen at once where it does not change the state.
+    /// Returns whether the step is read-only, so that the search can apply it immediately whenever it is possible and
+    /// leaves the state unchanged.
     fn is_read_only(&self) -> bool;
 
-    /// The step's rank among those whose order is known.
+    /// Returns the step's sort key among the steps whose relative order is known, or `None` if it isn't one of them.
     fn rank(&self) -> Option<u64>;
 
-    /// Returns whether the step is possible in every state, and always leads to the same state.
+    /// Returns whether the step is a blind overwrite: it is possible in every state and always produces the same state.
     fn overwrites(&self) -> bool {
         false
     }
@@ -107,20 +111,20 @@ impl Model for Effect {
     }
 }
 
-/// The state of the register after the steps so far.
+/// The state of a key's register after the steps applied so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Register {
     present: bool,
-    /// The write that put the present value, if reads can identify it.
+    /// The id of the write that stored the current value, if reads can identify that write.
     writer: Option<u64>,
-    /// The revision of the present value, if it is known.
+    /// The revision of the current value, if known.
     revision: Option<Revision>,
-    /// The lowest revision that the last change can have.
+    /// A lower bound on the revision of the most recent change.
     floor: u64,
 }
 
 impl Register {
-    /// The register after a step, or `None` if the step is impossible here.
+    /// Returns the register after applying `effect`, or `None` if the effect is impossible in this state.
     fn after(self, effect: &Effect) -> Option<Self> {
         match effect {
             Effect::Read(entry) => self.holds(*entry).then_some(self),
@@ -139,8 +143,8 @@ impl Register {
         }
     }
 
-    /// The register if its revision can be `revision`, where 0 means that it is empty. An unknown revision becomes
-    /// known.
+    /// Returns the register constrained to have `revision`, or `None` if that is impossible. Revision 0 means that the
+    /// register is empty. An unknown revision is bound to the given value.
     fn at(mut self, revision: Revision) -> Option<Self> {
         if revision == Revision(0) || !self.present {
             return (self.present == (revision != Revision(0))).then_some(self);
@@ -188,24 +192,25 @@ impl Register {
     }
 }
 
-/// Searches for an order of the steps.
+/// Searches for a linearization of `steps` from the initial state, taking at most `steps_max` search steps.
 #[must_use]
 pub fn search<E: Model>(steps: &Steps<E>, steps_max: u64) -> Verdict {
     attempt(steps, E::State::default(), steps_max).verdict
 }
 
-/// The result of a search with further details.
+/// The result of a linearizability search, with details about its progress.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// The outcome.
+    /// Whether a valid order was found.
     pub verdict: Verdict,
-    /// The operations of the beginning of an order that came furthest in time.
+    /// The ids of the operations in the partial order that got furthest in time.
     pub furthest: Vec<u64>,
-    /// The number of steps that the search took.
+    /// Number of steps that the search took.
     pub steps: u64,
 }
 
-/// Searches for an order from another state than the initial one.
+/// Searches for a linearization of `steps` from the given `state`, and returns the result with details about the
+/// search's progress.
 #[must_use]
 pub fn attempt<E: Model>(steps: &Steps<E>, state: E::State, steps_max: u64) -> Attempt {
     let mut search = Search::new(steps);
@@ -215,7 +220,8 @@ pub fn attempt<E: Model>(steps: &Steps<E>, state: E::State, steps_max: u64) -> A
     Attempt { verdict, furthest, steps }
 }
 
-/// The step at which the search was stuck: among those that `furthest` lacks, the one with the earliest answer.
+/// Returns the step at which a search got stuck: of the required steps that are missing from `furthest`, the one with
+/// the earliest response.
 pub fn stuck_at<'a, E>(steps: &'a Steps<E>, furthest: &[u64]) -> Option<&'a Step<E>> {
     let done: HashSet<_> = furthest.iter().collect();
     steps.must.iter().filter(|step| !done.contains(&step.id)).min_by_key(|step| step.until)
@@ -223,12 +229,12 @@ pub fn stuck_at<'a, E>(steps: &'a Steps<E>, furthest: &[u64]) -> Option<&'a Step
 
 struct Search<'a, E: Model> {
     must: &'a [Step<E>],
-    /// Calls and answers of the steps that have not taken effect yet, as a list from which steps are removed and into
-    /// which they are put back.
+    /// The invocations and responses of the steps that have not taken effect yet. Steps are unlinked as they are
+    /// applied and relinked on backtracking.
     list: List,
-    /// The steps that may take effect, grouped by their effect.
+    /// The optional steps, grouped into classes with the same effect.
     classes: Vec<Class<'a, E>>,
-    /// For writes with known revisions: the number of such writes before them.
+    /// For each required write with a known revision, its position among such writes in revision order.
     rank: Vec<Option<usize>>,
     ranks_done: usize,
     register: E::State,
@@ -240,7 +246,7 @@ struct Search<'a, E: Model> {
 
 struct Class<'a, E> {
     effect: &'a E,
-    /// Operations with the events of their calls, in ascending order.
+    /// The invocation event and id of each operation in the class, in ascending order.
     members: Vec<(u64, u64)>,
     used: usize,
 }
@@ -253,7 +259,7 @@ enum Choice {
 
 struct Frame<S> {
     choice: Choice,
-    /// Whether no alternative needs to be tried.
+    /// Whether the choice was forced, so that backtracking doesn't need to try alternatives.
     forced: bool,
     before: S,
 }
@@ -308,7 +314,8 @@ impl<'a, E: Model> Search<'a, E> {
             };
             if let Some((choice, forced)) = next {
                 if !self.enter(choice, forced) {
-                    // This configuration was visited before, so it leads nowhere. A forced step has no alternative.
+                    // This configuration was already explored, so it is a dead end. A forced step has no alternatives
+                    // to try.
                     if forced {
                         match self.backtrack() {
                             Some(tried) => after = Some(tried),
@@ -321,8 +328,8 @@ impl<'a, E: Model> Search<'a, E> {
                 continue;
             }
 
-            // This is a dead end. The verdict shows the order that came furthest, so the search records it before it
-            // backtracks.
+            // This is a dead end. The result reports the partial order that got furthest, so record it before
+            // backtracking.
             let here = (self.list.first_answer(self.must), self.path.len());
             if here > reached || furthest.is_empty() {
                 reached = here;
@@ -337,7 +344,8 @@ impl<'a, E: Model> Search<'a, E> {
         (Verdict::Undecided, steps_max)
     }
 
-    /// Finds a step that only reads, and finds what its answer says.
+    /// Finds a pending read-only step whose result matches the current state, which can be applied without trying
+    /// alternatives.
     fn forced(&self) -> Option<(Choice, bool)> {
         let mut at = self.list.first_call(None);
         while let Some(i) = at {
@@ -349,10 +357,10 @@ impl<'a, E: Model> Search<'a, E> {
         None
     }
 
-    /// The next possible choice after one that was tried.
+    /// Returns the next possible choice after `tried`, or the first possible choice if `tried` is `None`.
     fn next_after(&self, tried: Option<Choice>) -> Option<Choice> {
         // An order that overwrites an optional step is also valid without that step, and the previous configuration
-        // tries it in that form. So the memo need not record how a configuration was reached.
+        // already tries that variant. So the memo doesn't need to record how a configuration was reached.
         let follows_optional = self.path.last().is_some_and(|frame| matches!(frame.choice, Choice::May(_)));
         let after = |effect: &E| effect.after(self.register).filter(|_| !(follows_optional && effect.overwrites()));
 
@@ -379,12 +387,12 @@ impl<'a, E: Model> Search<'a, E> {
             let Choice::May(class) = choice else { return false };
             let class = &self.classes[*class];
             let called = class.members.get(class.used).is_some_and(|(from, _)| *from < end);
-            // A step that changes nothing may as well not happen.
+            // An optional step that changes nothing can be skipped.
             called && after(class.effect).is_some_and(|register| register != self.register)
         })
     }
 
-    /// Lets a choice take effect, unless the resulting configuration was visited before.
+    /// Applies a choice and returns `true`, or returns `false` if the resulting configuration was already explored.
     fn enter(&mut self, choice: Choice, forced: bool) -> bool {
         let register = self.effect(choice).after(self.register).expect("only possible choices are made");
         let set = self.set ^ self.number(choice);
@@ -405,7 +413,8 @@ impl<'a, E: Model> Search<'a, E> {
         true
     }
 
-    /// Takes steps back up to one that has an untried alternative, and returns that step.
+    /// Undoes steps up to and including the most recent unforced choice, and returns that choice. Returns `None` if the
+    /// search is exhausted.
     fn backtrack(&mut self) -> Option<Choice> {
         loop {
             let frame = self.path.pop()?;
@@ -432,7 +441,8 @@ impl<'a, E: Model> Search<'a, E> {
         }
     }
 
-    /// The random number of a choice: that of the step, or of the next member of the group.
+    /// Returns the pseudorandom 128-bit number of a choice: that of the required step, or of the next unused member of
+    /// an optional class.
     fn number(&self, choice: Choice) -> u128 {
         let (kind, a, b) = match choice {
             Choice::Must(i) => (0_u8, i, 0),
@@ -457,8 +467,8 @@ impl<'a, E: Model> Search<'a, E> {
     }
 }
 
-/// Calls and answers in the order of their events, as a doubly linked list. Node 2i + 1 is the call of step i, and 2i +
-/// 2 its answer; 0 is the head.
+/// A doubly linked list of invocations and responses in event order. Node `2i + 1` is the invocation of step `i`, node
+/// `2i + 2` is its response, and node 0 is the head.
 struct List {
     next: Vec<usize>,
     before: Vec<usize>,
@@ -467,7 +477,7 @@ struct List {
 impl List {
     fn new<E>(steps: &[Step<E>]) -> Self {
         let mut nodes: Vec<_> = (0..steps.len())
-            // Within one event, calls come before answers. That only makes steps concurrent that may be.
+            // Within one event, invocations sort before responses. This only makes steps concurrent that really may be.
             .flat_map(|i| [(steps[i].from, 0, 2 * i + 1), (steps[i].until, 1, 2 * i + 2)])
             .collect();
         nodes.sort_unstable();
@@ -483,13 +493,14 @@ impl List {
         list
     }
 
-    /// The first step after `i` (or the first of all) that is called before any answer.
+    /// Returns the step invoked right after step `i`, or the first step if `i` is `None`. Returns `None` if a pending
+    /// response comes first.
     fn first_call(&self, i: Option<usize>) -> Option<usize> {
         let node = self.next[i.map_or(0, |i| 2 * i + 1)];
         (node % 2 == 1).then(|| (node - 1) / 2)
     }
 
-    /// The event of the first answer; each step that was called before it may come next.
+    /// Returns the event of the earliest pending response. Any step that was invoked before it may take effect next.
     fn first_answer<E>(&self, steps: &[Step<E>]) -> u64 {
         let mut node = self.next[0];
         while node % 2 == 1 {

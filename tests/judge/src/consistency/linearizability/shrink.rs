@@ -1,8 +1,9 @@
-//! Reduces a history without an order to a small one that has none either.
+//! Shrinks a non-linearizable history to a small one that is still not linearizable.
 //!
-//! Every reduction weakens the history: if the whole had an order, so would the rest. If the end is cut off, calls
-//! whose answers are lost become open. A step that only reads can always be removed. A write can be removed if no
-//! remaining operation depends on it. Parts of an answer can be dropped.
+//! Every reduction weakens the history: if the original were linearizable, the result would be too. The end of the
+//! history can be cut off, which turns operations that lose their responses into pending ones. A read-only step can
+//! always be removed. A write can be removed if no remaining operation depends on it. Parts of a response can be
+//! dropped.
 
 use kv_core::{command::Condition, types::Revision};
 
@@ -13,28 +14,30 @@ use super::{
 };
 use crate::history::{Answer, Call, Name, ObservedEntry, Operation, Previous};
 
-/// The number of steps after which a trial of a smaller history is given up and the larger one kept.
+/// Maximum number of search steps for checking one smaller candidate history. If it is reached, the larger history is
+/// kept.
 const TRIAL_STEPS_MAX: u64 = 20_000;
-/// The number of steps of all trials together, after which the remaining operations are shown as they are.
+/// Maximum number of search steps for all shrinking attempts together. When it is reached, the remaining operations are
+/// reported as they are.
 pub const STEPS_MAX: u64 = 2_000_000;
-/// Among so many operations before the last answer, all pairs are tried as a core.
+/// Number of most recent operations among which the shrinker tries all pairs as part of a counterexample.
 const PAIRS_OPERATIONS_MAX: usize = 600;
 
-/// The remark on a core that may not be the smallest.
+/// The note added to a counterexample that may not be minimal because shrinking hit its step limit.
 pub const STEP_LIMIT_NOTE: &str = "fewer may be enough: the search for them was given up";
 
-/// Operations without an order.
+/// A small set of operations on one key that is not linearizable.
 #[derive(Clone, Debug)]
 pub struct MinimalHistory {
-    /// The operations.
+    /// The operations that form the counterexample.
     pub operations: Vec<Operation>,
-    /// Whether the search for a smaller core was given up.
+    /// Whether shrinking hit its step limit, in which case a smaller counterexample may exist.
     pub hit_step_limit: bool,
-    /// The number of steps that the search took.
+    /// Number of search steps spent on shrinking.
     pub steps: u64,
 }
 
-/// Reduces the operations of one key, which have no order according to this verdict, to fewer that have none.
+/// Shrinks the operations on one key, which `verdict` found not to be linearizable, to a small counterexample.
 #[must_use]
 pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> MinimalHistory {
     let mut trials = Shrinker::default();
@@ -46,7 +49,7 @@ pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> MinimalHistory {
     MinimalHistory { operations, hit_step_limit, steps: trials.steps }
 }
 
-/// The history as it was known at the answer at which the search was stuck.
+/// Truncates the history at the response where the linearizability search got stuck.
 fn prefix_where_stuck(operations: &[Operation], verdict: &Verdict) -> Option<Vec<Operation>> {
     let Verdict::NotLinearizable(furthest) = verdict else { return None };
     let steps = prepare(operations).ok()?;
@@ -54,7 +57,7 @@ fn prefix_where_stuck(operations: &[Operation], verdict: &Verdict) -> Option<Vec
     Some(truncate_at(operations, event))
 }
 
-/// Judges smaller histories, and counts the steps.
+/// Checks candidate histories during shrinking, and tracks the search steps spent.
 #[derive(Default)]
 struct Shrinker {
     steps: u64,
@@ -78,8 +81,9 @@ impl Shrinker {
         matches!(self.judge(operations), Verdict::NotLinearizable(_) | Verdict::Impossible(_))
     }
 
-    /// Looks for a very small core. Most violations show in the last answer, the write that it names, and one or two
-    /// more operations. Conditions of the others seldom matter, but require the operations that made them true.
+    /// Searches for a very small counterexample. Most violations involve only the last response, the write it observed,
+    /// and one or two other operations. The conditions of those other operations are dropped at first, because they
+    /// rarely matter but would pull in the operations that satisfied them.
     fn small_core(&mut self, operations: &[Operation]) -> Option<Vec<Operation>> {
         self.core_of_few(operations, |operation| unconditional(without_previous(operation)))
             .or_else(|| self.core_of_few(operations, without_previous))
@@ -109,8 +113,8 @@ impl Shrinker {
         (0..near.len()).find_map(|i| near[..i].iter().find_map(|other| with(&[other, &near[i]])))
     }
 
-    /// Finds the core of the shortest beginning that has no order, and tells whether the search for a smaller one was
-    /// given up.
+    /// Shrinks the shortest non-linearizable prefix of the history. Returns the counterexample, and whether shrinking
+    /// hit its step limit.
     fn core_of_prefix(&mut self, operations: Vec<Operation>) -> (Vec<Operation>, bool) {
         let operations = self.shortest_prefix(operations);
         if let Some(core) = self.small_core(&operations) {
@@ -124,7 +128,7 @@ impl Shrinker {
         let mut answers: Vec<_> =
             operations.iter().filter_map(|operation| operation.completed.as_ref()).map(|(at, _)| at.event).collect();
         answers.sort_unstable();
-        // If a beginning has no order, no longer one has any, so that a binary search finds the first.
+        // If a prefix is not linearizable, no longer prefix is, so a binary search finds the shortest.
         let first = answers.partition_point(|event| !self.has_no_order(&truncate_at(&operations, *event)));
         match answers.get(first) {
             Some(event) => truncate_at(&operations, *event),
@@ -133,8 +137,8 @@ impl Shrinker {
     }
 
     fn remove_unneeded(&mut self, mut operations: Vec<Operation>) -> Vec<Operation> {
-        // Open writes depend on each other, since each might be what another's condition met. All are therefore tried
-        // at once.
+        // Writes with an unknown outcome depend on each other, since each might have satisfied another's condition. So
+        // try removing them all together.
         let (open, rest): (Vec<_>, Vec<_>) = operations.iter().cloned().partition(Operation::is_open_write);
         let verdict = self.judge(&rest);
         if are_all_removable(&open, &rest, &verdict) {
@@ -163,7 +167,7 @@ impl Shrinker {
                 }
             }
 
-            // A drop can make another operation unnecessary, so passes over single operations repeat until one drops
+            // Removing one operation can make another unnecessary, so repeat the single-operation pass until it removes
             // nothing.
             if piece > 1 {
                 piece = piece.div_ceil(2);
@@ -174,7 +178,7 @@ impl Shrinker {
     }
 }
 
-/// The operation without the previous entry in its answer.
+/// Returns a copy of `operation` without the previous entry in its response.
 fn without_previous(operation: &Operation) -> Operation {
     let mut operation = operation.clone();
     if let Some((_, Answer::Written { previous, .. })) = &mut operation.completed {
@@ -183,7 +187,7 @@ fn without_previous(operation: &Operation) -> Operation {
     operation
 }
 
-/// The operation without its condition, if it is a write that succeeded or may have.
+/// Removes the condition from a write that succeeded or may have succeeded. Other operations are returned unchanged.
 fn unconditional(mut operation: Operation) -> Operation {
     let is_refused = matches!(operation.answer(), Some(Answer::Failed { .. })) && !operation.is_open_write();
     if let Call::Write { condition, .. } = &mut operation.call
@@ -194,7 +198,7 @@ fn unconditional(mut operation: Operation) -> Operation {
     operation
 }
 
-/// The history as it was known at an event: later calls and answers are missing.
+/// Returns the history as it was known at `event`, without any later invocations or responses.
 fn truncate_at(operations: &[Operation], event: u64) -> Vec<Operation> {
     let mut kept: Vec<_> = operations.iter().filter(|operation| operation.invoked.event <= event).cloned().collect();
     for operation in &mut kept {
@@ -203,10 +207,11 @@ fn truncate_at(operations: &[Operation], event: u64) -> Vec<Operation> {
     kept
 }
 
-/// Whether the rest has no order according to this verdict, and would have one if the whole had.
+/// Returns whether `left` is a valid counterexample without the operations in `gone`: `verdict` must show that `left`
+/// is not linearizable, and the removal must not be what caused that.
 fn are_all_removable<'a>(gone: impl IntoIterator<Item = &'a Operation>, left: &[Operation], verdict: &Verdict) -> bool {
     match verdict {
-        // A contradiction that needs no search depends only on which operation wrote which value.
+        // A contradiction that is found without searching only depends on which operation wrote which value.
         Verdict::Impossible(_) => gone.into_iter().all(|operation| !is_named(operation, left)),
         Verdict::NotLinearizable(_) => gone.into_iter().all(|operation| is_removable(operation, left)),
         Verdict::Linearizable | Verdict::Undecided => false,
@@ -220,7 +225,7 @@ fn is_named(operation: &Operation, left: &[Operation]) -> bool {
     }
 }
 
-/// Whether an order of the whole stays an order without this operation.
+/// Returns whether removing `operation` preserves every valid order, because nothing in `left` depends on it.
 fn is_removable(operation: &Operation, left: &[Operation]) -> bool {
     let Call::Write { value, .. } = &operation.call else { return true };
     if matches!(operation.answer(), Some(Answer::Failed { .. })) && !operation.is_open_write() {
@@ -236,7 +241,7 @@ fn is_removable(operation: &Operation, left: &[Operation]) -> bool {
             !left.iter().any(|other| {
                 names_value(other, value)
                     || needs_unnamed_presence(other)
-                    // If no known operation has this revision, it may belong to an open write.
+                    // If this write's revision is unknown, it could be the revision that another operation refers to.
                     || named_revision(other).is_some_and(|revision| own.is_none_or(|own| own == revision))
             })
         }
@@ -281,7 +286,7 @@ fn needs_absence(operation: &Operation) -> bool {
     told || asked
 }
 
-/// Whether this is a delete that removed an entry without being told which.
+/// Returns whether `operation` is a delete that removed an entry, but whose response doesn't say which entry.
 fn needs_unnamed_presence(operation: &Operation) -> bool {
     match (&operation.call, operation.answer()) {
         (Call::Write { value: None, .. }, Some(Answer::Written { revision, previous, .. })) => {

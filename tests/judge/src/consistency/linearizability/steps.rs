@@ -1,8 +1,8 @@
-//! Turns the operations of one key into the steps of a search: those that must take effect, those that may, and those
-//! that must not.
+//! Converts the operations on one key into search steps, classifying them into those that must, may and must not take
+//! effect.
 //!
-//! Contradictions that need no search are found here: a value that no operation wrote, a value of a write that was not
-//! applied, an entry at two revisions, a revision that was given twice.
+//! Contradictions that don't need a search are detected here: a value that no operation wrote, a value from a write
+//! that was not applied, an entry with two different revisions, and a revision that was assigned twice.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,13 @@ use kv_core::{
 
 use crate::history::{Answer, Call, Consistency, Durability, Moment, Name, ObservedEntry, Operation, Previous};
 
-/// The operations of one key, ready for the search.
+/// The operations on one key, prepared for the linearizability search.
 #[derive(Debug)]
 pub struct Steps<E = Effect> {
     /// The steps that must take effect, in no particular order.
     pub must: Vec<Step<E>>,
-    /// The steps that may take effect: writes with an unknown outcome whose effect no operation is known to have seen.
+    /// The steps that may take effect: writes with an unknown outcome whose effect no operation is known to have
+    /// observed.
     pub may: Vec<Step<E>>,
 }
 
@@ -29,58 +30,60 @@ impl<E> Default for Steps<E> {
     }
 }
 
-/// One operation that takes effect at one moment.
+/// An operation that takes effect atomically at some point within an interval of events.
 #[derive(Clone, Debug)]
 pub struct Step<E = Effect> {
-    /// The operation's number.
+    /// The id of the operation that this step represents.
     pub id: u64,
-    /// The step takes effect at or after this event.
+    /// The earliest event at which the step can take effect.
     pub from: u64,
-    /// The step takes effect before this event; `u64::MAX` if there is no limit.
+    /// The event before which the step must take effect, or `u64::MAX` if there is no deadline.
     pub until: u64,
-    /// The effect on the register.
+    /// The step's preconditions and its effect on the register.
     pub effect: E,
 }
 
-/// The conditions of a step on the register, and its effect.
+/// A step's preconditions on the register, and its effect on it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// The register must hold this entry: the number of the write that put it, and its revision.
+    /// A read, which requires the register to hold the given entry (the id of the write that stored it, and its
+    /// revision), or to be empty if `None`.
     Read(Option<(u64, Revision)>),
-    /// The condition must fail because the register has this revision; 0 if it is empty.
+    /// A conditional write whose condition failed, which requires the register to have the reported revision.
     Conflict {
-        /// The condition.
+        /// The revision that the write's condition required.
         condition: RequiredRevision,
-        /// The revision.
+        /// The register's revision as reported in the error, or 0 if the register was empty.
         current: Revision,
     },
-    /// The register changes.
+    /// A put or delete that is applied to the register.
     Write(Change),
 }
 
-/// A change of the register.
+/// A put or delete on a key's register, with everything that is known about it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// The write's number if it puts a value with a known revision, so that reads can identify it; `None` for a put
-    /// that no operation has seen.
+    /// The write's operation id, by which reads identify it, if it is a put with a known revision. `None` for a delete,
+    /// or for a put whose revision no operation observed.
     pub writer: Option<u64>,
-    /// Whether the change empties the register.
+    /// Whether the write is a delete, which empties the register.
     pub delete: bool,
-    /// The condition that must hold.
+    /// The revision that the register must have for the write to apply, if the write is conditional.
     pub condition: RequiredRevision,
-    /// The entry that the register must hold before; the outer `None` if it is unknown.
+    /// The entry that the register must hold before the write. The outer `None` means that it is unknown.
     pub previous: ReportedPrevious,
-    /// The revision of the change if it is known; 0 for a delete of an empty register.
+    /// The revision assigned to the write, if known. It is 0 for a delete of an empty register.
     pub revision: Option<Revision>,
 }
 
-/// The previous entry in the answer to a write; the outer `None` if the answer has none.
+/// The previous entry in a write's response, as the id of its writer and its revision. The outer `None` means that it
+/// was not reported, and the inner `None` that the key was absent.
 type ReportedPrevious = Option<Option<(u64, Revision)>>;
 
-/// The revision that a condition requires, 0 for an empty register; `None` without a condition.
+/// The revision that a write's condition requires, where 0 means an empty register. `None` for an unconditional write.
 pub type RequiredRevision = Option<Revision>;
 
-/// The knowledge about one write.
+/// What is known about one write: whether it took effect, at which revision, and by when.
 struct Write<'a> {
     operation: &'a Operation,
     fate: EffectCertainty,
@@ -95,10 +98,10 @@ enum EffectCertainty {
     MustNot,
 }
 
-/// Turns the operations of one key into steps.
+/// Converts the operations on one key into steps for the linearizability search.
 ///
 /// # Errors
-/// A contradiction that no order can explain, in words.
+/// Fails with a description if the operations contain a contradiction that no order can explain.
 pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
     let clock = Clock::of(operations);
     let mut writes = writes_of(operations)?;
@@ -156,7 +159,7 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
     Ok(steps)
 }
 
-/// Adds the steps of the writes, once all facts about them are known.
+/// Adds a step for each write that must or may take effect. Call this once everything about the writes is known.
 fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of: &BTreeMap<u64, ReportedPrevious>) {
     for (id, write) in writes {
         let Call::Write { value, condition, .. } = &write.operation.call else { continue };
@@ -185,7 +188,7 @@ fn required(condition: Condition) -> RequiredRevision {
     }
 }
 
-/// The facts about writes that their own answers give.
+/// Collects what each write's own response reveals about it, keyed by operation id.
 fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, String> {
     let mut writes = BTreeMap::new();
     for operation in operations {
@@ -210,8 +213,8 @@ fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, Strin
     Ok(writes)
 }
 
-/// Applies the answers of `wait_durable` to async writes: durable ones must have taken effect before, lost ones never
-/// do.
+/// Applies the responses of `wait_durable` to async writes: a durable write must have taken effect before the response,
+/// and a lost write must never take effect.
 fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<'_>>) -> Result<(), String> {
     let mut accepted: BTreeMap<Token, Vec<u64>> = BTreeMap::new();
     for (id, write) in writes.iter() {
@@ -268,7 +271,7 @@ fn refuse_equal_revisions(must: &[Step]) -> Result<(), String> {
     Ok(())
 }
 
-/// Converts simulated time into event numbers.
+/// Converts times in a history into event numbers.
 struct Clock {
     moments: Vec<Moment>,
 }
@@ -281,7 +284,7 @@ impl Clock {
         Self { moments }
     }
 
-    /// The first event that lies at most `micros` before `now`.
+    /// Returns the earliest event that is at most `micros` microseconds before `now`.
     fn back(&self, now: Moment, micros: u64) -> u64 {
         let earliest = now.micros.saturating_sub(micros);
         let first = self.moments.partition_point(|moment| moment.micros < earliest);

@@ -1,35 +1,36 @@
-//! Finds the calls and answers in a history or a log, without regard to their meaning.
+//! Extracts the invocation and completion entries from a Jepsen history or log, without interpreting them.
 
 use super::syntax::{Parser, Value, unclosed};
 use crate::history::ReadError;
 
-/// A call or an answer.
+/// One entry of a Jepsen history: the invocation or the completion of an operation.
 pub(super) struct Entry<'a> {
     pub(super) line: usize,
     pub(super) process: &'a str,
-    /// Jepsen's `:type`.
+    /// The entry's `:type` field, such as `invoke` or `ok`.
     pub(super) kind: &'a str,
-    /// Jepsen's `:f`.
+    /// The entry's `:f` field, which names the operation, such as `read` or `cas`.
     pub(super) function: &'a str,
     pub(super) value: Value<'a>,
-    /// Whether it is a map without the field `:value`.
+    /// Whether the entry is a map that has no `:value` field.
     pub(super) is_missing_value: bool,
-    /// Some tests name the register in a field of its own.
+    /// The entry's `:key` field, which some tests use to identify the register.
     pub(super) key: Option<Value<'a>>,
-    /// Jepsen's `:time`, which is in nanoseconds. Other programs may use another unit, or no number.
+    /// The entry's `:time` field, if it is numeric. Jepsen uses nanoseconds, but other programs may use another unit.
     pub(super) time: Option<f64>,
     pub(super) has_unreadable_time: bool,
 }
 
 type EntryCallback<'t, 'a> = &'t mut dyn FnMut(Entry<'a>) -> Result<(), ReadError>;
 
-/// Passes each entry to `take`. Returns the number of a log's lines that hold no entry.
+/// Parses `text` and passes each entry to `take`. Returns the number of log lines that contain no entry.
 pub(super) fn for_each<'a>(text: &'a str, take: EntryCallback<'_, 'a>) -> Result<usize, ReadError> {
     let parser = Parser::new(text, 1);
     if begins_with_map(parser.clone())? { read_maps(parser, take).map(|()| 0) } else { read_log(text, take) }
 }
 
-/// A log may begin with a bracket too, as in `[main] INFO`.
+/// Returns whether the text is a sequence of maps, as opposed to a log. A leading bracket is not enough to tell,
+/// because a log line can start with one too, as in `[main] INFO`.
 fn begins_with_map(mut parser: Parser<'_>) -> Result<bool, ReadError> {
     if matches!(parser.peek()?, Some(b'[' | b'(')) {
         parser.skip_bracket();
@@ -78,7 +79,7 @@ fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
         line,
         process: process.as_ref().and_then(Value::word).ok_or("expected a :process")?,
         kind: kind.as_ref().and_then(Value::word).ok_or("expected a :type")?,
-        // Elle needs no :f.
+        // Elle doesn't require `:f`.
         function: function.as_ref().and_then(Value::word).unwrap_or("txn"),
         is_missing_value: value.is_none(),
         value: value.unwrap_or(Value::Nil),
@@ -99,7 +100,7 @@ fn read_log<'a>(text: &'a str, take: EntryCallback<'_, 'a>) -> Result<usize, Rea
             has_logged_entries = true;
             take(entry)?;
         } else if is_map || (is_part_of_map && !has_logged_entries) {
-            // Parts of maps after logged entries are no operations: Jepsen's analysis quotes them there.
+            // Map fragments that follow logged entries are not operations, but quotes from Jepsen's analysis.
             read_maps(Parser::new(text, line), take)?;
         } else {
             others += 1;
@@ -108,7 +109,8 @@ fn read_log<'a>(text: &'a str, take: EntryCallback<'_, 'a>) -> Result<usize, Rea
     Ok(others)
 }
 
-/// Reads `PROCESS :TYPE :F VALUE`, with any text around it.
+/// Parses a log line that contains `PROCESS :TYPE :F VALUE`, possibly surrounded by other text. Returns `None` if the
+/// line has no entry.
 fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError> {
     let mut rest = text;
     while !rest.is_empty() && !rest.starts_with([';', '{']) {
@@ -117,7 +119,8 @@ fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError
         let (function, value) = first_word(after_kind);
         rest = after_process;
 
-        // Two of the three are enough, so that a damaged entry is refused and not taken for other text.
+        // Two of the three fields are enough, so that a malformed entry is rejected instead of being skipped as other
+        // text.
         let signs = [
             process.parse::<u64>().is_ok(),
             [":invoke", ":ok", ":fail", ":info"].contains(&kind),

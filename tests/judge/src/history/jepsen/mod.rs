@@ -1,16 +1,17 @@
-//! Histories as Jepsen writes them, so that the checkers can judge other stores.
+//! Parses histories in Jepsen's formats, so that the checkers can be used on other stores.
 //!
-//! A history is a series of maps such as `{:process 0, :type :ok, :f :read, :value 3}`, in EDN or JSON, bare or within
-//! a list. A log has lines such as `0 :invoke :read nil`, among other text. The order of the file is that of real time,
-//! and a history whose [times] contradict that is refused.
+//! A history is a sequence of maps such as `{:process 0, :type :ok, :f :read, :value 3}`, in EDN or JSON, optionally
+//! wrapped in a list. A log has lines such as `0 :invoke :read nil`, mixed with other text. Entries must be in
+//! real-time order, and a history whose [times] contradict that order is rejected.
 //!
 //! | Model | Operations |
 //! |---|---|
-//! | a register | `:read`, `:write` and `:cas [old new]`; it holds `nil` at first |
-//! | independent registers | the same, with `[key value]` for each value |
+//! | a register | `:read`, `:write` and `:cas [old new]`, with the initial value `nil` |
+//! | independent registers | the register operations, with `[key value]` in place of each value |
 //! | lists | `:txn [[:append key element] [:r key list]]` |
 //!
-//! A call without an end counts as `:info`. An operation that can't be read is an error, and is never skipped.
+//! An invocation without a completion counts as `:info`. An operation that can't be parsed is an error, and is never
+//! skipped.
 
 mod entries;
 mod syntax;
@@ -31,44 +32,44 @@ use super::{
     transactions::{Element, Step, Transaction},
 };
 
-/// A history of Jepsen.
+/// A parsed Jepsen history.
 #[derive(Debug, Default)]
 pub struct JepsenHistory {
-    /// The operations of each register. The only register of a history has no key.
+    /// The operations on each register, by key. A history with a single register uses the key `None`.
     pub registers: BTreeMap<Option<String>, Vec<RegisterOperation>>,
-    /// The transactions on lists.
+    /// The list-append transactions in the history.
     pub transactions: Vec<Transaction>,
-    /// The number of entries and lines that are no operations of clients, such as those of the nemesis.
+    /// Number of entries and lines that are not client operations, such as those from the nemesis.
     pub ignored_entries: usize,
-    /// The number of writes and answers to reads that lack a `:value`, and count as `nil`.
+    /// Number of write invocations and read completions that have no `:value`, and are treated as `nil`.
     pub missing_values: usize,
-    /// The number of entries whose `:time` is no number.
+    /// Number of entries whose `:time` is not a number.
     pub unreadable_times: usize,
 }
 
-/// An operation on a register.
+/// An operation on a register in a Jepsen history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterOperation {
-    /// The place of its call among all calls and ends, from 1.
+    /// The position of the operation's invocation among all invocations and completions, starting at 1.
     pub event: usize,
-    /// The lines of its call and its end, for people.
+    /// The line numbers of the operation's invocation and completion, for reports.
     pub lines: [usize; 2],
-    /// The process that called.
+    /// The Jepsen process that invoked the operation.
     pub process: String,
-    /// The request, with the value that was found if it is an `:ok` read.
+    /// The request. For an `:ok` read, it includes the value that was read.
     pub call: RegisterCall,
-    /// The place and kind of its end; `None` if it has none.
+    /// The event number and outcome of the operation's completion, or `None` if it never completed.
     pub end: Option<(usize, End)>,
 }
 
-/// A request to the register. Values are as in the text; `None` is `nil`.
+/// A request to a register. Values are kept as text, and `None` represents `nil`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterCall {
-    /// Read it. The value that was found counts only with [`End::Ok`].
+    /// A read, with the value it returned. The value is only meaningful if the outcome is [`End::Ok`].
     Read(Option<String>),
-    /// Write it.
+    /// An unconditional write of the given value.
     Write(Option<String>),
-    /// Write the second value if the register holds the first.
+    /// A compare-and-set, which writes the second value if the register holds the first.
     Cas(Option<String>, Option<String>),
 }
 
@@ -96,20 +97,21 @@ impl fmt::Display for RegisterOperation {
     }
 }
 
-/// Reads a history.
+/// Parses a Jepsen history or log, whose entries must be in real-time order.
 ///
 /// # Errors
-/// The first line that is malformed or fits no model; an end without a call; a text without any operation.
+/// Fails at the first line that is malformed or doesn't fit any model, and on a completion without an invocation. Also
+/// fails if the text contains no operations, or if its timestamps contradict the order of its lines.
 pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
     pairing.finish(other_lines)
 }
 
-/// Reads a history whatever its times are.
+/// Parses a Jepsen history in line order, without checking its timestamps.
 ///
 /// # Errors
-/// As [`read`].
+/// Fails like [`read`], except for contradictory timestamps.
 pub fn read_by_line(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
@@ -117,10 +119,10 @@ pub fn read_by_line(text: &str) -> Result<JepsenHistory, ReadError> {
     pairing.finish(other_lines)
 }
 
-/// Reads a history in the order of its times.
+/// Parses a Jepsen history, ordering its entries by their timestamps.
 ///
 /// # Errors
-/// As [`read`], and an entry without a time.
+/// Fails like [`read`], and also if an entry has no timestamp.
 pub fn read_by_time(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut all = Vec::new();
     let other_lines = entries::for_each(text, &mut |entry| {
@@ -134,10 +136,10 @@ pub fn read_by_time(text: &str) -> Result<JepsenHistory, ReadError> {
     pairing.finish(other_lines + of_nemesis)
 }
 
-/// A value in EDN or JSON, as a [`RegisterCall`] has it.
+/// Parses a single EDN or JSON value into the representation used by [`RegisterCall`].
 ///
 /// # Errors
-/// If the text is not one value.
+/// Fails if the text is not exactly one value.
 pub fn read_value(text: &str) -> Result<Option<String>, ReadError> {
     let mut parser = Parser::new(text, 1);
     let value = parser.value()?;
@@ -147,20 +149,21 @@ pub fn read_value(text: &str) -> Result<Option<String>, ReadError> {
     Ok((!matches!(value, Value::Nil | Value::Atom("null"))).then(|| value.to_string()))
 }
 
-/// Joins each call with its end.
+/// Builds a history by pairing each invocation with its completion.
 #[derive(Default)]
 struct HistoryBuilder<'a> {
     history: JepsenHistory,
-    /// The function and place of the open call of each process.
+    /// The function name and location of each process's in-flight operation.
     open: HashMap<&'a str, (&'a str, Place)>,
-    /// A number for each process.
+    /// The client number assigned to each process.
     clients: HashMap<&'a str, u64>,
-    /// Each key of a list once.
+    /// Interns the keys of lists, so that each is stored only once.
     keys: HashMap<String, Name>,
     events: usize,
     first_nanos: Option<f64>,
     times: TimeOrderCheck<'a>,
-    /// For writes and for answers to reads: the line of the first without a `:value`, until one has it.
+    /// For writes and for read completions, the line of the first entry without a `:value`. It becomes `None` as soon
+    /// as any entry of that kind has one.
     without_values: BTreeMap<&'a str, Option<usize>>,
 }
 
@@ -178,7 +181,8 @@ impl<'a> HistoryBuilder<'a> {
             return Err(ReadError { line: 0, what: what.into() });
         }
 
-        // Some programs leave `nil` out. But if no entry has the field, the values are under another name.
+        // Some programs omit `nil` values. But if no entry has the field at all, the values must be under a different
+        // name.
         if let Some((function, line)) = self.without_values.iter().find_map(|(name, line)| Some((name, (*line)?))) {
             return Err(ReadError {
                 line,
@@ -194,7 +198,7 @@ impl<'a> HistoryBuilder<'a> {
     }
 
     fn take(&mut self, entry: &Entry<'a>) -> Result<(), String> {
-        // Any process may log remarks of its own between its calls.
+        // Any process may log informational entries between its operations.
         let may_write = matches!(entry.function, "write" | "cas" | "txn");
         let is_remark = entry.kind == "info" && !may_write && !self.open.contains_key(entry.process);
         if is_remark || entry.process == "nemesis" {
@@ -274,7 +278,7 @@ impl<'a> HistoryBuilder<'a> {
                 operation.end = Some((self.events, end));
                 operation.lines[1] = entry.line;
 
-                // The answer to a write need not repeat the value.
+                // The completion of a write doesn't have to repeat the value.
                 if end == End::Ok
                     && (function == "read" || !matches!(entry.value, Value::Nil | Value::Atom("true" | ":ok")))
                 {
@@ -307,7 +311,8 @@ impl<'a> HistoryBuilder<'a> {
         let Value::List(parts) = value else { return None };
         let (function, key, value) = match parts.as_slice() {
             [function, key, value] => (function, key, value),
-            // In an answer, a missing list must not pass for an empty one.
+            // Only an invocation may omit the list. In a completion, a missing list must not be mistaken for an empty
+            // one.
             [function, key] if is_call && function.word() == Some("r") => (function, key, &Value::Nil),
             _ => return None,
         };
@@ -323,7 +328,7 @@ impl<'a> HistoryBuilder<'a> {
 }
 
 fn element(value: &Value<'_>) -> Element {
-    // Most of a history is such numbers, so they skip the allocation of a text.
+    // Most of a history consists of such numbers, so avoid allocating a string for them.
     if let Value::Atom(atom) = value
         && let Ok(number) = atom.parse()
     {
@@ -332,7 +337,7 @@ fn element(value: &Value<'_>) -> Element {
     value.to_string().as_str().into()
 }
 
-/// The key, if there is one, and the request.
+/// Parses an entry as a register request, and returns it along with the register's key, if any.
 fn register_call(entry: &Entry<'_>) -> Result<(Option<String>, RegisterCall), String> {
     let pair = entry.value.pair().filter(|[first, _]| entry.key.as_ref().is_none_or(|key| key == first));
     let (key, value) = match (&entry.key, pair) {

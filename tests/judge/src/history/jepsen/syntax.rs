@@ -1,29 +1,30 @@
-//! Reads EDN one value at a time, and JSON as a dialect of it.
+//! A streaming EDN parser, which also reads JSON as a dialect of EDN.
 //!
-//! A history is often one vector of millions of maps, with whatever Clojure prints for an exception inside. So this
-//! parser lets its caller step into the vector, knows the line of each value, limits nesting, and leaves atoms as text.
+//! A history is often a single vector of millions of maps, which can contain whatever Clojure prints for an exception.
+//! So this parser lets its caller step into the vector, tracks the line of each value, limits nesting, and leaves atoms
+//! as unparsed text.
 
 use std::fmt;
 
 use crate::history::ReadError;
 
-/// Deeper nesting is refused, since each level takes room on the stack.
+/// Maximum nesting depth of a value. It is limited because each level uses stack space.
 const DEPTH_MAX: usize = 128;
 
-/// A value without its tags.
+/// A parsed EDN or JSON value, with any tags stripped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Value<'a> {
     Nil,
-    /// A number, keyword, symbol, character or string, as it is written.
+    /// A number, keyword, symbol, character or string, exactly as it appears in the text.
     Atom(&'a str),
-    /// A list or a vector.
+    /// An EDN list or vector, or a JSON array.
     List(Vec<Self>),
     Set(Vec<Self>),
-    /// Keys and values in turn.
+    /// A map, stored as alternating keys and values.
     Map(Vec<Self>),
 }
 
-/// A position in a text.
+/// An EDN or JSON parser, which holds the remaining text and the current line number.
 #[derive(Clone)]
 pub(super) struct Parser<'a> {
     rest: &'a str,
@@ -32,23 +33,24 @@ pub(super) struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// A parser of a text that begins at this line of its file.
+    /// Creates a parser for `text`, which starts at the given `line` of its file.
     pub(super) fn new(text: &'a str, line: usize) -> Self {
         let first_map = text.trim_start().trim_start_matches('[').trim_start().strip_prefix('{');
         Self { rest: text, line, is_json: first_map.is_some_and(|map| map.trim_start().starts_with('"')) }
     }
 
-    /// The first byte of the next value or closing bracket; `None` at the end.
+    /// Skips whitespace and comments, and returns the first byte of the next value or closing bracket, or `None` at the
+    /// end of the text.
     pub(super) fn peek(&mut self) -> Result<Option<u8>, ReadError> {
         self.peek_at(0)
     }
 
-    /// Steps over the bracket that [`Self::peek`] has returned.
+    /// Consumes the bracket that [`Self::peek`] just returned.
     pub(super) fn skip_bracket(&mut self) {
         self.take(1);
     }
 
-    /// Reads the next value.
+    /// Parses the next value.
     pub(super) fn value(&mut self) -> Result<Value<'a>, ReadError> {
         self.value_at(0)
     }
@@ -65,7 +67,7 @@ impl<'a> Parser<'a> {
                     1
                 }
                 [byte, ..] if is_blank(*byte) || (self.is_json && *byte == b':') => 1,
-                // Each of several joined files may begin with a byte-order mark.
+                // In concatenated files, each file may start with a byte order mark.
                 [0xef, 0xbb, 0xbf, ..] => 3,
                 [b';', ..] => self.rest.find('\n').unwrap_or(self.rest.len()),
                 [b'#', b'_', ..] => {
@@ -73,7 +75,7 @@ impl<'a> Parser<'a> {
                     self.value_at(depth + 1)?;
                     0
                 }
-                // A tag, the namespace of a map, or the mark of a regular expression.
+                // A tag, a map namespace, or the prefix of a regular expression.
                 [b'#', next, ..] if next.is_ascii_alphabetic() || b":\"".contains(next) => self.atom_bytes(1),
                 bytes => return Ok(bytes.first().copied()),
             };
@@ -141,7 +143,8 @@ impl<'a> Parser<'a> {
         Ok(Value::Atom(string))
     }
 
-    /// The length of the atom that begins here, whose first bytes are known to belong to it.
+    /// Returns the length in bytes of the atom at the current position, whose first `known` bytes are already known to
+    /// be part of it.
     fn atom_bytes(&self, known: usize) -> usize {
         let ends = |byte| is_blank(byte) || matches!(byte, b'[' | b']' | b'(' | b')' | b'{' | b'}' | b'"' | b';');
         self.rest.bytes().skip(known).position(ends).map_or(self.rest.len(), |more| known + more)
@@ -162,26 +165,28 @@ fn is_blank(byte: u8) -> bool {
     byte.is_ascii_whitespace() || byte == b','
 }
 
-/// The error for a bracket or quote that opens at this line.
+/// Returns the error for a bracket or quote that opens on `line` and is never closed.
 pub(super) fn unclosed(line: usize, closing: u8) -> ReadError {
     ReadError { line, what: format!("a value that begins here lacks its closing `{}`", char::from(closing)) }
 }
 
 impl<'a> Value<'a> {
-    /// An atom without the marks of a keyword or a string, since JSON has strings where EDN has keywords.
+    /// Returns an atom's text without a keyword's colon or a string's quotes, since JSON uses strings where EDN uses
+    /// keywords. Returns `None` for other values.
     pub(super) fn word(&self) -> Option<&'a str> {
         let Self::Atom(atom) = self else { return None };
         Some(atom.trim_matches('"').trim_start_matches(':'))
     }
 
-    /// The items of a list of two.
+    /// Returns the two items of a two-element list, or `None` for any other value.
     pub(super) fn pair(&self) -> Option<&[Self; 2]> {
         let Self::List(items) = self else { return None };
         items.as_slice().try_into().ok()
     }
 }
 
-/// Equal values give equal texts, whatever their spacing, their escapes, and the order within their maps and sets.
+/// Formats the value canonically: equal values produce the same text, regardless of whitespace, escapes, and the order
+/// of map and set entries.
 impl fmt::Display for Value<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let joined = |items: &[Self]| items.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
@@ -193,14 +198,14 @@ impl fmt::Display for Value<'_> {
         match self {
             Self::Nil => f.write_str("nil"),
             Self::Atom(string) if string.starts_with('"') && string.contains(['\\', '\n', '\t', '\r']) => {
-                // EDN allows line breaks and tabs in a string, and otherwise has the escapes of JSON.
+                // EDN allows literal line breaks and tabs in a string, and otherwise uses the same escapes as JSON.
                 let json = string.replace('\n', "\\n").replace('\t', "\\t").replace('\r', "\\r");
                 match serde_json::from_str(&json) {
                     Ok(text @ serde_json::Value::String(_)) => text.fmt(f),
                     _ => f.write_str(string),
                 }
             }
-            // Clojure marks a big integer, which equals the plain one.
+            // Clojure marks big integers with the suffix `N`, but they are equal to the plain integer.
             Self::Atom(atom) => {
                 f.write_str(atom.strip_suffix('N').filter(|digits| digits.parse::<i128>().is_ok()).unwrap_or(atom))
             }

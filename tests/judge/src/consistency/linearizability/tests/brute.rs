@@ -1,6 +1,7 @@
-//! A checker that is too simple to be wrong: it plays every order of every choice of the open writes on a register.
+//! A brute-force reference checker that is simple enough to be obviously correct. It replays every order of the
+//! operations on a register, for every subset of the writes with an unknown outcome.
 //!
-//! It shares nothing with the real checker but the history, and works only for a handful of operations.
+//! It shares nothing with the real checker except the history types, and is only practical for a handful of operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use kv_core::{
 
 use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous};
 
-/// Whether some order explains the operations of one key (without stale reads).
+/// Returns whether the operations on one key are linearizable, by brute force. Stale reads are not supported.
 pub(super) fn has_order(operations: &[Operation]) -> bool {
     let lost = tokens(operations, Durability::Lost);
     let durable = tokens(operations, Durability::Durable);
@@ -44,7 +45,7 @@ pub(super) fn has_order(operations: &[Operation]) -> bool {
         }
     }
 
-    // Each open operation may or may not have taken effect, so every subset of them is tried.
+    // Each operation with an unknown outcome may or may not have taken effect, so try every subset of them.
     (0..1_u32 << may.len()).any(|choice| {
         let chosen = may.iter().enumerate().filter(|(i, _)| choice & (1 << i) != 0).map(|(_, step)| *step);
         let mut left: Vec<_> = must.iter().copied().chain(chosen).collect();
@@ -95,24 +96,24 @@ fn extend<'a>(left: &mut Vec<Timed<'a>>, order: &mut Vec<&'a Operation>) -> bool
     false
 }
 
-/// Plays an order on a register. Revisions of changes are unknown at first. At the end the function checks that
-/// revisions exist which grow and agree with all answers.
+/// Replays `order` on an empty register, and returns whether it explains all responses. The revisions of changes start
+/// out unknown, and a final check verifies that increasing revisions exist that match the responses.
 fn play(order: &[&Operation]) -> bool {
     let mut register = Register::default();
     order.iter().all(|operation| register.try_apply(operation)) && register.has_revisions()
 }
 
-/// The state of a register after an order of operations.
+/// The state of the brute-force checker's register while it replays an order of operations.
 #[derive(Default)]
 struct Register {
-    /// The change that put the present value, and the value.
+    /// The index of the change that stored the current value, and that value. `None` if the register is empty.
     held: Option<(usize, Name)>,
-    /// The revision of each change, if an answer has told it.
+    /// The revision of each change so far, if a response reported it.
     reported_revisions: Vec<Option<u64>>,
 }
 
 impl Register {
-    /// Applies an operation if it may come next, and returns whether it may.
+    /// Applies `operation` to the register, and returns whether its response is consistent with the register's state.
     fn try_apply(&mut self, operation: &Operation) -> bool {
         match (&operation.call, operation.answer()) {
             (Call::Get { .. }, Some(Answer::Read { entry, .. })) => self.can_hold(entry.as_ref()),
@@ -153,7 +154,7 @@ impl Register {
         condition_holds && previous_fits && revision_fits
     }
 
-    /// Whether the register can hold exactly this entry.
+    /// Returns whether the register can hold exactly the entry `seen`, or is empty if `seen` is `None`.
     fn can_hold(&mut self, seen: Option<&ObservedEntry>) -> bool {
         match (seen, &self.held) {
             (None, None) => true,
@@ -162,7 +163,7 @@ impl Register {
         }
     }
 
-    /// Whether the register can have this revision; 0 if it is empty.
+    /// Returns whether the register can have the given revision, where 0 means that it is empty.
     fn is_at(&mut self, revision: u64) -> bool {
         match self.held {
             None => revision == 0,
@@ -170,7 +171,7 @@ impl Register {
         }
     }
 
-    /// Whether the present value can have this revision. If so, it has it from now on.
+    /// Returns whether the current value can have the given revision, and binds it to that revision if it was unknown.
     fn try_bind_revision(&mut self, revision: u64) -> bool {
         self.held
             .as_ref()

@@ -1,4 +1,4 @@
-//! Generates histories: those of an atomic register, which have an order, and mutated ones, which may have none.
+//! Generates test histories: linearizable ones from an atomic register, and mutated ones that may not be linearizable.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +12,14 @@ use crate::history::{
     Answer, Call, Consistency, Durability, History, Mode, Moment, Name, ObservedEntry, Operation, Previous,
 };
 
-/// The shape of a history.
+/// The parameters of a generated history.
 #[derive(Clone, Copy)]
 pub(super) struct HistoryParams {
     pub(super) operations: u64,
     pub(super) keys: u64,
-    /// The approximate number of operations that are open at a time.
+    /// Approximate number of operations that are in flight at any time.
     pub(super) concurrency: u64,
-    /// The percentage of writes with an unknown outcome.
+    /// Percentage of writes that have an unknown outcome.
     pub(super) open_percent: u64,
 }
 
@@ -31,7 +31,8 @@ struct Draft {
     answer: Option<Answer>,
 }
 
-/// A history of an atomic register per key, whose operations take effect at random moments between call and answer.
+/// Generates a linearizable history by simulating an atomic register per key. Each operation takes effect at a random
+/// point between its invocation and its response.
 pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: HistoryParams) -> History {
     let mut drafts: Vec<_> = (0..shape.operations).map(|i| draft(rng, i, shape)).collect();
     drafts.sort_by_key(|draft| draft.effect_time);
@@ -42,7 +43,7 @@ pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: HistoryParams) -> His
     for (number, draft) in drafts.iter_mut().enumerate() {
         let open = rng.u64(0..100) < shape.open_percent && matches!(draft.call, Call::Write { .. });
         if open && rng.bool() {
-            // The write never takes effect, and its client may or may not hear that.
+            // The write never takes effect, and its response may or may not say so.
             let told = Answer::Failed { kind: ErrorKind::Overloaded, outcome: Outcome::NotApplied, current: None };
             draft.answer = if rng.bool() { Some(told) } else { open_answer(rng, number) };
         } else {
@@ -76,7 +77,7 @@ fn draft(rng: &mut fastrand::Rng, number: u64, shape: HistoryParams) -> Draft {
     let key = Name::of(format!("k{}", rng.u64(0..shape.keys)).as_bytes());
     let condition = match rng.u8(0..6) {
         0 => Condition::Absent,
-        // Revisions are small, so that some conditions hold.
+        // Use small revisions, so that some conditions hold.
         1 => Condition::RevisionIs(Revision(rng.u64(0..4))),
         _ => Condition::Always,
     };
@@ -127,7 +128,7 @@ fn take_effect(
 
     let mut revision = Revision(0);
     if value.is_some() || held.is_some() {
-        // The other keys of the shard use up revisions too.
+        // Other keys in the shard also consume revisions.
         *last_revision += 1 + u64::from(rng.u8(0..4) == 0);
         revision = Revision(*last_revision);
     }
@@ -148,7 +149,7 @@ fn take_effect(
     Answer::Written { revision, previous, token: None }
 }
 
-/// Numbers all calls and answers in the order of their times.
+/// Builds a history from `drafts`, assigning event numbers to all invocations and responses in time order.
 fn numbered(drafts: Vec<Draft>) -> History {
     let mut times: Vec<_> = drafts
         .iter()
@@ -181,7 +182,8 @@ fn numbered(drafts: Vec<Draft>) -> History {
     History::from_operations(operations)
 }
 
-/// The history with one answer changed, either by itself or to fit another operation.
+/// Returns a copy of `history` in which one random response may be altered, either arbitrarily or to match another
+/// operation's entry.
 pub(super) fn mutated(rng: &mut fastrand::Rng, history: &History) -> History {
     let mut operations = history.operations().to_vec();
     let i = rng.usize(0..operations.len());

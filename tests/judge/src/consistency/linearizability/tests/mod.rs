@@ -1,5 +1,5 @@
-//! Tests of the checker: histories that are known to be right or wrong, and comparisons with a checker that tries
-//! everything.
+//! Tests of the linearizability checker, using histories that are known to be valid or invalid, and comparisons with a
+//! brute-force checker.
 
 mod brute;
 mod generate;
@@ -49,7 +49,7 @@ fn an_unknown_write_explains_a_presence_that_nobody_named() {
          2 c2 5@5 put k b if=absent sync => 6@6 failed Conflict NotApplied current:3\n\
          3 c2 7@7 put k c if=rev:3 sync => 8@8 written 4\n",
     );
-    // Without such a write the conflict is impossible.
+    // Without the write of unknown outcome, the conflict is impossible.
     violation(
         "1 c2 3@3 get k linearizable => 4@4 read absent age:0\n\
          2 c2 5@5 put k b if=absent sync => 6@6 failed Conflict NotApplied current:3\n",
@@ -91,7 +91,7 @@ fn a_read_that_goes_back_is_found() {
 
 #[test]
 fn a_lost_update_is_found() {
-    // Both writes saw revision 1, and both succeeded.
+    // Both writes required revision 1, and both succeeded.
     violation(
         "0 c1 1@1 put k a sync => 2@2 written 1\n\
          1 c1 3@3 put k b if=rev:1 sync => 6@6 written 2\n\
@@ -114,7 +114,7 @@ fn a_value_that_comes_back_is_found() {
 
 #[test]
 fn a_write_that_takes_effect_twice_is_found() {
-    // After b has replaced a, a is there again, with a new revision or with its own.
+    // After `b` replaced `a`, `a` reappears, with either its original revision or a new one.
     for revision in [1, 3] {
         violation(&format!(
             "0 c1 1@1 put k a sync => never\n\
@@ -249,7 +249,7 @@ fn a_violation_in_a_long_history_is_shrunk_to_a_few_lines() {
     }
     lines.sort_unstable();
     assert!(lines.len() >= 5, "only {} of 20 mutations did harm", lines.len());
-    // Some violations involve many operations; most must not.
+    // Some violations involve many operations, but most must shrink to a few.
     assert!(lines[lines.len() * 3 / 4] <= 6, "lines per violation: {lines:?}");
 }
 
@@ -300,8 +300,8 @@ fn a_hundred_thousand_operations_are_judged_in_few_steps() {
     let start = Instant::now();
     assert_eq!(check(&history), Ok(()));
     println!("judged {} operations in {:?}", history.operations().len(), start.elapsed());
-    // The test has no limit on wall-clock time, which a loaded machine would exceed. It checks that the search hardly
-    // ever goes back.
+    // There is no wall clock limit, because a loaded machine would exceed it. Instead, check that the search rarely
+    // backtracks.
     for (key, operations) in super::by_key(&history) {
         let steps = 20 * operations.len() as u64 + 1_000;
         assert_eq!(judge(&operations, steps), Verdict::Linearizable, "key {key} needs more than {steps} steps");
