@@ -1,7 +1,9 @@
-//! The effect of each command on a partition. A command is *planned* first: it reads records, and returns its writes.
-//! So a transaction knows of a refusal before its first write, and a shard and a store in memory share the rules.
+//! The effect of each topic command on a partition. A command is first *planned*: it reads records and returns its
+//! writes without applying them. This lets a transaction detect a rejection before its first write, and lets a shard
+//! and an in-memory store share the same logic.
 //!
-//! This file has the commands of operators. [`super::publishing`] and [`super::claims`] have those of clients.
+//! This file implements the administrative commands. The client commands are in [`super::publishing`] and
+//! [`super::claims`].
 
 use super::draft::{Draft, Lookup, Moment, PlanResult, PlannedWrite};
 use crate::model::{
@@ -13,20 +15,21 @@ use crate::model::{
     types::LogTime,
 };
 
-/// The writes of a command, to be done in this order, and its result. Of the refusals only `Again` has writes.
+/// The planned effect of a topic command: its writes and its result. A rejected command has no writes, unless it is
+/// rejected with `Refusal::Again`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The writes.
+    /// The writes to apply, in order.
     pub writes: Vec<PlannedWrite>,
-    /// The result.
+    /// The command's result, or the reason why it was rejected.
     pub result: Result<TopicResult, Refusal>,
 }
 
 impl TopicCommand {
-    /// Plans the command.
+    /// Computes the command's writes and result, reading the partition through `lookup`. Nothing is modified.
     pub fn plan(&self, context: Moment, lookup: Lookup<'_>) -> Plan {
         let planned = match (Draft::open(&self.partition, self.topic_id, context, lookup), &self.action) {
-            // A damaged topic can be deleted too.
+            // A corrupt topic can still be deleted.
             (Ok(_) | Err(Refusal::Damaged), TopicAction::Close) => Ok(Plan {
                 writes: vec![PlannedWrite::Delete(self.partition.head().clone())],
                 result: Ok(TopicResult::Done { count: 0, needs_sweep: false }),
@@ -39,8 +42,8 @@ impl TopicCommand {
 
 impl Draft<'_> {
     fn run(mut self, action: &TopicAction) -> PlanResult<Plan> {
-        // The sweep depends on the groups and limits, so those change first. It runs before the action, so that a
-        // publish finds the room that it frees.
+        // The sweep depends on the groups and limits, so update those first. Sweep before running the action, so that a
+        // publish can use the space that the sweep frees.
         let groups = self.head.groups.len();
         self.change_settings(action)?;
         self.sweep()?;
@@ -63,14 +66,15 @@ impl Draft<'_> {
             TopicAction::Configure(_) | TopicAction::Tune(_) | TopicAction::Sweep | TopicAction::Close => Ok(done(0)),
         };
 
-        // `Again` keeps its deletions, or the repeated command would be no closer to having room.
+        // `Again` keeps its deletions. Otherwise the retried command would be no closer to having enough space.
         match result {
             Err(refusal) if refusal != Refusal::Again => Err(refusal),
             result => Ok(Plan { writes: self.finish()?, result }),
         }
     }
 
-    /// Changes the groups and the options, on which a sweep depends.
+    /// Applies the part of an action that changes the partition's consumer groups or options, which the sweep depends
+    /// on.
     pub(super) fn change_settings(&mut self, action: &TopicAction) -> PlanResult<()> {
         match action {
             TopicAction::Claim { group, .. } if !self.head.groups.contains(group) => {
@@ -89,14 +93,14 @@ impl Draft<'_> {
                 }
             }
             TopicAction::Configure(limits) => {
-                // From level 5 on a sweep steps over every waiting retry, so none begins without need.
+                // From level 5 on, a sweep has to step over every waiting retry, so only start one when necessary.
                 if !self.context.lists_retries() || (limits.is_queue && !self.head.limits.is_queue) {
                     self.begin_sweep();
                 }
                 self.head.limits = *limits;
             }
 
-            // The tuning is stored in the extra record, so the head stays as it is.
+            // The tuning is stored in the `extra` record, so the head is unchanged.
             TopicAction::Tune(tuning) => {
                 self.extra.tuning = *tuning;
                 return Ok(());
@@ -114,7 +118,8 @@ impl Draft<'_> {
         self.is_head_changed = true;
     }
 
-    /// Frees messages that all groups had settled before a change of the settings. A queue without groups keeps all.
+    /// Continues a pending sweep, which frees the messages that all groups had already settled when the settings
+    /// changed. A queue without groups keeps all its messages.
     pub(super) fn sweep(&mut self) -> PlanResult<()> {
         if !self.head.needs_sweep {
             return Ok(());
@@ -135,7 +140,7 @@ impl Draft<'_> {
             }
         }
 
-        // If the sweep has used up its deletions, more may be left, and the next command goes on.
+        // If the sweep used up its deletion budget, there may be more to delete, so the next command continues it.
         self.head.needs_sweep = self.deletions_left == 0;
         self.pages.index.swept = if self.head.needs_sweep && self.context.lists_retries() { next } else { 0 };
         self.is_head_changed = true;
@@ -165,9 +170,11 @@ impl Draft<'_> {
         Ok(settled.len())
     }
 
-    /// Returns the number of stored messages that the group will get again.
+    /// Moves a consumer group's position back to `offset`, and returns the number of stored messages that will be
+    /// redelivered.
     ///
-    /// The group's timers stay: the rules can't find them, and those of earlier offsets are still needed.
+    /// The group's retry timers are left in place: they can't be found without a scan, and those for earlier offsets
+    /// are still needed.
     fn rewind(&mut self, name: &Name, offset: u64) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let next = group.next.min(offset);
@@ -185,8 +192,8 @@ impl Draft<'_> {
             group.dead.remove(dead);
         }
 
-        // An ordered group must get nothing while a consumer still works. A record has no delivery beyond its next offset,
-        // so the first message to come waits in the place of that delivery.
+        // An ordered group must not receive anything while a consumer is still working. A group record can't hold a
+        // delivery beyond its next offset, so the first upcoming message acts as a placeholder for that delivery.
         if let Some(running) = running
             && self.extra.is_ordered
             && self.context.lists_retries()
@@ -200,7 +207,8 @@ impl Draft<'_> {
         Ok(again.try_into().unwrap_or(usize::MAX))
     }
 
-    /// The result counts the messages that the group will no longer get. In a queue, the next commands sweep them.
+    /// Advances a consumer group's position to `offset`. The result counts the messages that the group will no longer
+    /// receive. In a queue, subsequent commands sweep those messages.
     pub(super) fn skip(&mut self, name: &Name, offset: u64) -> PlanResult<TopicResult> {
         let mut group = self.group(name)?;
         let end = offset.clamp(group.next, self.head.next);
@@ -218,7 +226,8 @@ impl Draft<'_> {
         Ok(TopicResult::Done { count: skipped.try_into().unwrap_or(u32::MAX), needs_sweep: self.head.needs_sweep })
     }
 
-    /// Ends a command that may have taken messages out of a group's dead ones. `count` is the number of its offsets.
+    /// Finishes a command that may have removed messages from a group's dead-letter list: prunes their failure reasons,
+    /// refills the group from its return queue, and stores it. `count` is the number of offsets that the command named.
     fn finish_dead_letter_change(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
         self.write_reasons(name, &group, DeadLetterReasons::default())?;
         self.take_returns(name, &mut group, count)?;
@@ -226,7 +235,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Adds reasons, and forgets those of messages that are no longer dead.
+    /// Updates a group's dead-letter reasons, adding `new` and removing the reasons of messages that are no longer
+    /// dead-lettered.
     pub(super) fn write_reasons(&mut self, name: &Name, group: &Group, mut new: DeadLetterReasons) -> PlanResult<()> {
         if !self.context.has_timers() {
             return Ok(());

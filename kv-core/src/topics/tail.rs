@@ -1,6 +1,7 @@
-//! The newest messages of a partition, for the answer to a subscriber's wait.
+//! Reads the newest messages of a partition, to return them directly in the response to a subscriber's long poll.
 //!
-//! This covers only the plain case. A subscriber learns of a gap, a deletion or a restore by its own linearizable reads.
+//! This is only a fast path for the common case. A subscriber detects gaps, deletions and restores through its own
+//! linearizable reads.
 
 use super::draft::Lookup;
 use crate::model::{
@@ -8,21 +9,23 @@ use crate::model::{
     types::Entry,
 };
 
-/// A tail has fewer bytes. The server sends so short an answer without reserving memory for it.
+/// Exclusive upper bound on the total size of a `Tail`'s messages, in bytes. The server sends responses this small
+/// without reserving memory for them.
 const TAIL_BYTES_LIMIT: usize = 4 * 1024;
 
-/// All messages from an offset on.
+/// All messages from a given offset to the end of a topic partition.
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) messages: Vec<Entry>,
-    /// Bytes of their values.
+    /// Total size of the messages' values, in bytes.
     pub(crate) bytes: usize,
-    /// The place behind the message before them, unless that is gone.
+    /// The cursor just after the message that precedes this tail, or `None` if there is no such message.
     start: Option<Cursor>,
 }
 
 impl Tail {
-    /// `None` if there is no such message, if one is missing, or if they are too many or too long.
+    /// Reads all messages from offset `from` to the end of the partition. Returns `None` if there are none, if any of
+    /// them is missing, or if they exceed the count or size limit.
     pub(crate) fn read(partition: &Partition, topic_id: u64, from: u64, lookup: Lookup<'_>) -> Option<Self> {
         let head = Head::decode(lookup(partition.head())?).ok()?;
         let is_same_topic = topic_id == 0 || topic_id == head.topic_id;
@@ -45,7 +48,8 @@ impl Tail {
         Some(Self { messages, bytes, start })
     }
 
-    /// Whether it may be of the history of a cursor with this hash, as in [`Cursor::fits`].
+    /// Returns whether these messages may continue the history of a cursor with the given `last_hash`. See
+    /// [`Cursor::fits`].
     pub(crate) fn follows(&self, last_hash: u64) -> bool {
         last_hash == 0 || self.start.is_none_or(|start| start.last_hash == last_hash)
     }

@@ -1,7 +1,9 @@
-//! Gathers the records of all shards into blocks: one write and one sync for all records since the last block.
+//! Group commit for the WAL: collects the records of all shards into blocks, so that everything since the last block
+//! takes one write and one fsync.
 //!
-//! At most one block is at the log; records that come meanwhile go into the next. A block takes at most
-//! [`crate::turn::settings::Settings::block_bytes_max`], the rest waits for the one after. Order is kept.
+//! At most one block is in flight, and records that arrive in the meantime go into the next one. A block holds at most
+//! [`crate::turn::settings::Settings::block_bytes_max`] bytes, and any excess waits for the block after it. Records
+//! stay in order.
 
 use std::collections::VecDeque;
 
@@ -16,7 +18,7 @@ pub(crate) struct Batcher {
     next: BatchNumber,
     waiting: VecDeque<LogBatch>,
     last_bytes: usize,
-    /// The level that a build needs to read all records so far.
+    /// The feature level that a build needs in order to read all records queued so far.
     level: Level,
     in_flight: Option<BatchNumber>,
     in_flight_ticks: u64,
@@ -35,17 +37,18 @@ impl Batcher {
         }
     }
 
-    /// The level that a build needs to read all records so far.
+    /// Returns the feature level that a build needs in order to read all records queued so far.
     pub(crate) fn level(&self) -> Level {
         self.level
     }
 
-    /// The next records can be read by builds of this level only.
+    /// Raises the feature level that a build needs in order to read the records queued from now on to at least `level`.
     pub(crate) fn need_level(&mut self, level: Level) {
         self.level = self.level.max(level);
     }
 
-    /// Adds records, in one block if they fit into one, and tells the block that holds the last of them.
+    /// Queues records for the WAL, keeping them in a single block if they fit in one. Returns the number of the batch
+    /// that holds the last record.
     pub(crate) fn push(&mut self, records: Vec<Record>) -> BatchNumber {
         let bytes: usize = records.iter().map(Record::bytes_about).sum();
         self.level = records.iter().map(Record::level).fold(self.level, Level::max);
@@ -61,10 +64,10 @@ impl Batcher {
             return block.number;
         }
 
-        // Only records that are too large for an empty block come here.
+        // This is only reached if the records together are too large even for an empty block.
         for record in records {
             let bytes = record.bytes_about();
-            // A record that exceeds a block by itself gets one of its own.
+            // A single record that exceeds the block size gets a block of its own.
             if self.last_bytes + bytes > self.block_bytes_max && self.last_bytes > 0 {
                 point!(RecordsCut);
                 self.open_block();
@@ -83,12 +86,12 @@ impl Batcher {
         self.last_bytes = 0;
     }
 
-    /// Whether nothing is written, and nothing waits to be.
+    /// Returns whether no WAL batch is in flight or queued.
     pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_none() && self.waiting.is_empty()
     }
 
-    /// The next block to write, if none is being written.
+    /// Takes the next batch to write to the WAL. Returns `None` if a batch is still in flight or none is queued.
     pub(crate) fn emit(&mut self) -> Option<LogBatch> {
         if self.in_flight.is_some() {
             return None;
@@ -104,19 +107,20 @@ impl Batcher {
         Some(batch)
     }
 
-    /// The block that is being written is synced.
+    /// Records that the in-flight batch was synced, which allows the next one to be written.
     pub(crate) fn synced(&mut self, number: BatchNumber) {
         assert_eq!(self.in_flight, Some(number), "the log reports the one block that it was given");
         self.in_flight = None;
     }
 
-    /// For how many whole ticks the log has been writing its block; 0 if it has none.
+    /// Returns the number of full ticks for which the current batch has been in flight, or 0 if there is none.
     pub(crate) fn whole_ticks_in_flight(&self) -> u64 {
-        // The first tick may have come just after the block.
+        // The first tick may have arrived right after the write started, so don't count it.
         self.in_flight.map_or(0, |_| self.in_flight_ticks.saturating_sub(1))
     }
 
-    /// For how many ticks the log has been silent about the block given to it, counting this tick.
+    /// Counts a tick, and returns the number of ticks that the in-flight batch has been waiting for its sync, including
+    /// this one. Returns 0 if no batch is in flight.
     pub(crate) fn tick(&mut self) -> u64 {
         if self.in_flight.is_some() {
             self.in_flight_ticks += 1;

@@ -1,29 +1,29 @@
-//! The work that one turn may do, for all shards together. It keeps turns short, so that ticks and heartbeats never
-//! wait long, and bounds the memory of a turn's answers.
+//! Limits on the work that one event loop turn may do across all shards. They keep turns short, so that ticks and
+//! heartbeats are never delayed for long, and they bound the memory used by a turn's responses.
 //!
-//! A piece of work begins while anything is left, and is charged afterwards. So a turn may exceed each budget by one
-//! piece, and no piece is too large to be done.
+//! A unit of work may start as long as any budget remains, and is charged afterwards. A turn can therefore exceed each
+//! budget by one unit, and no unit is ever too large to run.
 
 use super::{fetch::TURN_WAITS_MAX, settings::Settings};
 
-/// The work that the present turn has left.
+/// The remaining work budget of the current event loop turn.
 #[derive(Debug, Default)]
 pub(crate) struct TurnBudget {
-    /// Bytes of entries to apply.
+    /// Remaining bytes of log entries that this turn may apply.
     apply_bytes: usize,
-    /// Of values to read for answers.
+    /// Remaining bytes of values that this turn may read for responses.
     answer_bytes: usize,
-    /// Of records to order and to read for scans and watches.
+    /// Remaining bytes of records that this turn may sort or read for scans and watches.
     scan_bytes: usize,
-    /// Lookups for clients' reads that have waited for the disk.
+    /// Number of lookups for client reads that blocked on the disk in this turn.
     read_waits: usize,
-    /// The same for entries and expiry.
+    /// Number of lookups for applying entries or expiring keys that blocked on the disk in this turn.
     shard_waits: usize,
     replicas: usize,
 }
 
 impl TurnBudget {
-    /// The budget at the start of a turn.
+    /// Creates the full budget for a new event loop turn.
     pub(crate) fn new(settings: &Settings) -> Self {
         let Settings { apply_bytes_max, answer_bytes_max, .. } = *settings;
         Self {
@@ -34,22 +34,23 @@ impl TurnBudget {
         }
     }
 
-    /// Notes how many replicas share the node.
+    /// Sets the number of replicas on this node that share the budget.
     pub(crate) fn share_among(&mut self, replicas: usize) {
         self.replicas = replicas;
     }
 
-    /// That number, and at least 1.
+    /// Returns the number of replicas that share the budget, which is at least 1.
     pub(crate) fn replicas(&self) -> usize {
         self.replicas.max(1)
     }
 
-    /// Whether a further lookup for a client's read may wait for the disk.
+    /// Returns whether another lookup for a client read may block on the disk in this turn, and counts it if so.
     pub(crate) fn take_read_wait(&mut self) -> bool {
         take_wait(&mut self.read_waits)
     }
 
-    /// The same for an entry or for expiry.
+    /// Returns whether another lookup for applying an entry or expiring keys may block on the disk in this turn, and
+    /// counts it if so.
     pub(crate) fn take_shard_wait(&mut self) -> bool {
         take_wait(&mut self.shard_waits)
     }
@@ -62,7 +63,7 @@ impl TurnBudget {
         self.apply_bytes = self.apply_bytes.saturating_sub(bytes);
     }
 
-    /// Whether this turn has applied any commands.
+    /// Returns whether any commands were applied in this turn.
     pub(crate) fn has_applied(&self, settings: &Settings) -> bool {
         self.apply_bytes < settings.apply_bytes_max
     }
@@ -83,12 +84,12 @@ impl TurnBudget {
         self.scan_bytes = self.scan_bytes.saturating_sub(bytes);
     }
 
-    /// Allows one more piece of work for scans, even if other shards have spent the budget.
+    /// Allows one more unit of scan work, even if other shards have used up the budget.
     pub(crate) fn allow_one_scan(&mut self) {
         self.scan_bytes = self.scan_bytes.max(1);
     }
 
-    /// The budget for scans, for work that charges it as it goes.
+    /// Returns a mutable reference to the remaining scan budget, for work that charges it incrementally.
     pub(crate) fn scan_bytes_mut(&mut self) -> &mut usize {
         &mut self.scan_bytes
     }

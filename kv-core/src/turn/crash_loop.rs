@@ -1,23 +1,25 @@
-//! Recognizes a peer that fails again and again, so that it gets no leadership until it has run for a while.
+//! Detects a peer that is in a crash loop, so that it is not given leadership until it has stayed up for a while.
 //!
-//! The peers keep the count, since the node itself forgets everything at each crash. The count begins with a failure
-//! while the peer led. A node that is stopped gracefully hands over first, so rolling restarts begin none.
+//! Other nodes keep the failure count, since the crashing node loses its memory at each crash. Counting only starts
+//! when the peer fails while it is a leader. A node that shuts down gracefully transfers its leaderships first, so
+//! rolling restarts never start a count.
 
 use super::settings::Settings;
 
-/// Probation begins with this failure.
+/// Number of failures after which a peer is put on probation, during which it is not given leadership.
 const FAILURES_FOR_PROBATION: u32 = 3;
-/// Each further failure as a leader doubles the probation, at most this often.
+/// Maximum number of times that a peer's probation period doubles. It doubles with each additional failure as a leader.
 const DOUBLINGS_MAX: u32 = 4;
-/// The failures are forgotten when the peer has run for this many first probations beyond its present one.
+/// A peer's failure count is reset once it has stayed up for this many base probation periods after its current
+/// probation ends.
 const RESET_AFTER_PROBATIONS: u64 = 10;
 
-/// The recent failures of one peer.
+/// The recent failure history of one peer, used to detect crash loops.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrashLoop {
     failures: u32,
     doublings: u32,
-    /// For how many ticks the peer has been heard since its last failure.
+    /// Number of ticks for which the peer has been responsive since its last failure.
     running_ticks: u64,
 }
 
@@ -25,7 +27,7 @@ impl CrashLoop {
     pub(super) const FIRST_FAILURE: Self = Self { failures: 1, doublings: 0, running_ticks: 0 };
 
     pub(super) fn record_failure(&mut self, was_leader: bool, settings: &Settings) {
-        // A process that hangs and is then killed is lost twice, and has failed once.
+        // A process that hangs and is then killed is detected as lost twice, but that only counts as one failure.
         if self.running_ticks > settings.election_ticks {
             self.failures = self.failures.saturating_add(1);
             if was_leader && self.failures > FAILURES_FOR_PROBATION {
@@ -35,7 +37,7 @@ impl CrashLoop {
         self.running_ticks = 0;
     }
 
-    /// Counts a tick in which the peer was heard.
+    /// Counts a tick during which the peer was responsive.
     pub(super) fn tick(&mut self) {
         self.running_ticks += 1;
     }
@@ -58,7 +60,7 @@ impl CrashLoop {
 mod tests {
     use super::*;
 
-    /// Lets the peer run for a second and fail. Returns the seconds of its probation.
+    /// Simulates a peer that runs for a second and then fails. Returns the length of its probation in seconds.
     fn fail(peer: &mut CrashLoop, was_leader: bool) -> u64 {
         let settings = Settings::default();
         (0..20).for_each(|_| peer.tick());

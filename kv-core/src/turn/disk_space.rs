@@ -1,30 +1,33 @@
-//! Decides from the free space on the disk which writes a node takes.
+//! Decides which writes a node accepts, based on its free disk space.
 //!
-//! Only a base merge frees deleted keys, and it writes the rest of its shard before it frees anything. So puts end
-//! while the disk still has room for that merge, beside the reserve.
+//! Only a major compaction frees the space of deleted keys, and it has to rewrite the rest of its shard before it frees
+//! anything. Puts are therefore rejected while the disk still has enough headroom for that compaction, in addition to
+//! the configured reserve.
 //!
-//! If the operator has switched that off, puts leave the merge only room that belongs to the log. Puts could never
-//! count on that room, and a full node shrinks its log for the merge.
+//! If the operator disabled this headroom, puts only leave free the space that belongs to the WAL. Puts could never
+//! rely on that space anyway, and a full node shrinks its WAL to make it available to compaction.
 //!
-//! The server stores the [`SavedHeadroom`], so that a restart does not hand that room to puts.
+//! The server persists the [`SavedHeadroom`], so that a restart does not release this space to puts.
 
 use std::cell::Cell;
 
 use super::{io::SavedHeadroom, settings::Settings};
 use crate::storage::log::record::LogReport;
 
-/// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
-/// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
+/// Divisor that gives the share of `disk_reserve_bytes` which deletes, and the sessions that they need, may use. Other
+/// writes are rejected once free space falls to the reserve, so that a store that has filled its disk can still be
+/// emptied.
 const RESERVE_PARTS_FOR_DELETES: u64 = 2;
 
-/// Delayed messages that are due may use this share of the reserve. If they ended with the puts, a disk full of them
-/// would give consumers nothing to delete, and merges nothing to free.
+/// Percentage of the disk reserve that delayed messages may use when they become due. If they stopped at the same point
+/// as puts, a disk full of delayed messages would give consumers nothing to delete, and compactions nothing to free.
 const TIMER_RESERVE_PERCENT: u64 = 25;
 
-/// The content of memtables goes to the disk twice for a while: to a delta, and to the file into which that is merged.
+/// Number of copies of a memtable's contents that are temporarily on disk: one in a delta file, and one in the output
+/// of the compaction that consumes that delta.
 const MEMTABLE_COPIES: u64 = 2;
 
-/// The writes for which the disk has room.
+/// Which kinds of writes a node accepts, given its free disk space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum DiskSpaceState {
     #[default]
@@ -33,13 +36,14 @@ pub(super) enum DiskSpaceState {
     Exhausted,
 }
 
-/// Whether puts leave room for a base merge.
+/// Whether puts must leave enough free disk space for a major compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum CompactionHeadroom {
-    /// The operator has switched it off.
+    /// The operator disabled the compaction headroom.
     #[default]
     Off,
-    /// They will, once the disk has had that room. An upgrade of a nearly full node must not stop its puts.
+    /// The headroom is enabled, but is only enforced once the disk has had that much free space. This keeps an upgrade
+    /// from blocking puts on a nearly full node.
     Pending,
     Reserved,
 }
@@ -47,75 +51,82 @@ enum CompactionHeadroom {
 #[derive(Debug, Default)]
 pub(crate) struct DiskSpace {
     pub(super) state: DiskSpaceState,
-    /// Whether puts would go on if the operator switched the room for a merge off.
+    /// Whether puts are only being rejected to preserve the compaction headroom, and would be accepted if the operator
+    /// disabled it.
     pub(super) has_only_headroom: bool,
-    /// `None` until the first report.
+    /// The most recently reported free disk space in bytes, or `None` before the first report.
     free_bytes: Option<u64>,
-    /// The room that the largest base merge needs; `None` or an estimate until all replicas are loaded.
+    /// Disk space in bytes that the largest major compaction needs. Until all replicas are loaded, this is `None` or an
+    /// estimate.
     compaction_bytes: Option<u64>,
     headroom: CompactionHeadroom,
-    /// The size of the log's segments, with its spares; `None` until its first report.
+    /// Total size of the WAL's segments in bytes, including spares, or `None` before the WAL's first report.
     log_bytes: Option<u64>,
-    /// The bytes that the log has given up while the disk was full, and has not taken back.
+    /// Bytes of disk space that the WAL released while the disk was full, and has not reclaimed since.
     lent_bytes: u64,
-    /// The bytes by which the log is below its usual size; `None` until its first report.
+    /// Number of bytes by which the WAL is smaller than its usual size, or `None` before the WAL's first report.
     unused_log_bytes: Option<u64>,
-    /// Whether puts leave those bytes free. They do under a chosen reserve, once the disk has had that room.
+    /// Whether puts must leave `unused_log_bytes` free. This applies if the operator chose the reserve (so that the
+    /// compaction headroom is off), once the disk has had that much free space.
     keeps_unused_log_bytes: bool,
-    /// The bytes of delayed messages that leaders may append until the next report; `None` before the first.
+    /// Remaining bytes of delayed messages that leaders may append until the next free space report, or `None` before
+    /// the first report.
     timer_bytes: Cell<Option<u64>>,
 }
 
 impl DiskSpace {
-    /// Whether the disk has no room for puts.
+    /// Returns whether the disk is too full to accept puts.
     pub(crate) fn is_full(&self) -> bool {
         self.state != DiskSpaceState::Enough
     }
 
-    /// The free space; unlimited until it was reported.
+    /// Returns the free disk space in bytes, or `u64::MAX` if it has not been reported yet.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.unwrap_or(u64::MAX)
     }
 
-    /// The free bytes that puts may take.
+    /// Returns the number of free bytes that puts may use, after subtracting the reserve and the compaction headroom.
     pub(crate) fn bytes_for_puts(&self, settings: &Settings) -> u64 {
         let left_bytes = settings.disk_reserve_bytes.saturating_add(self.headroom_bytes(settings));
         if self.is_full() { 0 } else { self.free_bytes().saturating_sub(left_bytes) }
     }
 
-    /// The bytes of delayed messages that may still be appended.
+    /// Returns the number of bytes of delayed messages that may still be appended before the next free space report.
     pub(crate) fn bytes_for_timers(&self) -> u64 {
         self.timer_bytes.get().unwrap_or(u64::MAX)
     }
 
-    /// Counts the delayed messages of an expiry. No network slows them down, so they could fill the disk between two
-    /// reports.
+    /// Charges the delayed messages that an expiry appends against the remaining allowance. They are not throttled by
+    /// the network, so they could otherwise fill the disk between two free space reports.
     pub(crate) fn take_for_timers(&self, bytes: u64) {
         self.timer_bytes.set(self.timer_bytes.get().map(|left| left.saturating_sub(bytes)));
     }
 
-    /// The bytes that puts leave for a merge.
+    /// Returns the number of bytes that puts must leave free for compaction.
     fn headroom_bytes(&self, settings: &Settings) -> u64 {
         let compaction_bytes = self.compaction_bytes.unwrap_or(0);
         if self.headroom == CompactionHeadroom::Reserved {
             return compaction_bytes;
         }
 
-        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing. Slow writes
-        // never make the log large, so the room that it has not taken yet counts too.
+        // The WAL shrinks in order to free space for compactions. If puts used that space, deletes would again be
+        // unable to free anything. At low write rates the WAL never grows large, so the space that it has not used yet
+        // counts too.
         let unused_log_bytes = self.needed_log_bytes(settings).filter(|_| self.keeps_unused_log_bytes);
         compaction_bytes.min(self.lent_bytes).max(unused_log_bytes.unwrap_or(0))
     }
 
-    /// The part of `unused_log_bytes` that a merge needs, if it also takes the reserve down to where deletes end.
-    /// So a small shard leaves the operator's threshold as it is.
+    /// Returns the part of `unused_log_bytes` that a compaction needs, assuming that it also uses the reserve down to
+    /// the level at which deletes are rejected. For a small shard this is zero, which leaves the operator's threshold
+    /// unchanged.
     fn needed_log_bytes(&self, settings: &Settings) -> Option<u64> {
         let beyond_reserve =
             self.compaction_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
         Some(beyond_reserve.min(self.unused_log_bytes?))
     }
 
-    /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
+    /// Returns whether puts are still accepted even though a major compaction of the largest replica would eat into the
+    /// reserve.
     pub(crate) fn is_short_of_headroom(&self, settings: &Settings) -> bool {
         let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.compaction_bytes.unwrap_or(0));
         !self.is_full() && self.headroom != CompactionHeadroom::Reserved && self.free_bytes() < needed_bytes
@@ -139,7 +150,8 @@ impl DiskSpace {
         }
     }
 
-    /// Goes on from the last run, unless the operator has switched the room for a merge on or off since.
+    /// Restores the headroom state saved by the previous run, unless the operator has enabled or disabled the
+    /// compaction headroom since.
     pub(crate) fn resume(&mut self, kept: SavedHeadroom, compaction_bytes: u64) {
         if kept.wants_compaction_headroom != self.saved_headroom().wants_compaction_headroom {
             return;
@@ -176,8 +188,8 @@ impl DiskSpace {
         let reserve_bytes = reserve_bytes(tables_bytes, settings);
         let has_space_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
 
-        // The room for a merge is kept only from the time at which the disk first has it. Otherwise an upgrade would
-        // stop the puts of a nearly full node.
+        // Only start enforcing the compaction headroom once the disk has had that much free space. Otherwise an upgrade
+        // would block puts on a nearly full node.
         if self.headroom == CompactionHeadroom::Pending && self.compaction_bytes.is_some_and(has_space_for) {
             self.headroom = CompactionHeadroom::Reserved;
         }
@@ -200,7 +212,7 @@ impl DiskSpace {
     }
 }
 
-/// The reserve, with the room that accepted writes must still find.
+/// Returns the configured disk reserve plus the space needed to flush and compact the current memtables, in bytes.
 fn reserve_bytes(tables_bytes: usize, settings: &Settings) -> u64 {
     settings.disk_reserve_bytes.saturating_add((tables_bytes as u64).saturating_mul(MEMTABLE_COPIES))
 }

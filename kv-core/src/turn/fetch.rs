@@ -1,13 +1,15 @@
-//! Fetches: a turn leaves the waiting for the disk to other threads.
+//! Fetches, which move blocking disk reads off the event loop.
 //!
-//! A lookup in a turn *misses* if it needs bytes that are not in memory. Its work is then put aside, and a [`Fetch`]
-//! leaves the turn. The shell repeats the lookup on another thread, keeps the bytes for a while, and gives the fetch
-//! back. Then the work is done again, on the state as it is by then.
+//! A lookup on the event loop *misses* if it needs data that is not in memory. The work that needed it is then
+//! suspended, and the turn outputs a [`Fetch`]. The server (or simulator) repeats the lookup on another thread, caches
+//! the data for a while, and returns the fetch as an input. The suspended work is then retried against the current
+//! state.
 //!
-//! Invariant: a fetch carries no result. So no answer is wrong because a fetch was late, failed, or read other files.
+//! Invariant: a fetch carries no result. A response can therefore never be wrong because a fetch was late, failed, or
+//! read different files.
 //!
-//! Invariant: work goes on even if fetched bytes are always lost. After some misses a lookup waits for the disk, and at
-//! most [`TURN_WAITS_MAX`] do so in a turn.
+//! Invariant: work makes progress even if fetched data is always evicted before it is used. After several misses, a
+//! lookup blocks on the disk instead. At most [`TURN_WAITS_MAX`] lookups do so per turn.
 
 use crate::{
     model::{
@@ -17,38 +19,45 @@ use crate::{
     storage::disk::Lookup,
 };
 
-/// Lookups of one turn that may wait for the disk. Clients' reads get half, so that they keep no entry unapplied.
-/// Further ones are fetched again. A page counts as one lookup.
+/// Maximum number of lookups per event loop turn that may block on the disk. Client reads are limited to half of them,
+/// so that they can't keep entries from being applied. Additional lookups are fetched in the background again. A scan
+/// page counts as one lookup.
 pub const TURN_WAITS_MAX: usize = 4;
-/// Fetches under way for the reads of a node's clients. Further reads that miss are refused as overloaded.
+/// Maximum number of in-flight fetches for client reads on a node. Additional reads that miss the cache are rejected as
+/// overloaded.
 const READ_FETCHES_MAX: usize = 8_192;
-/// Misses after which the lookup of a key may wait. The second is usual if a merge has replaced the file meanwhile.
+/// Number of cache misses after which a point lookup may block on the disk. A second miss is normal if a compaction
+/// replaced the file in the meantime.
 pub(crate) const KEY_MISSES_MAX: u8 = 2;
-/// The same for a page or a search for due keys. Either may read span after span, and miss once in each.
+/// Number of cache misses after which a scan page or a search for expired keys may block on the disk. Either can read
+/// many spans in sequence, and miss once in each.
 pub(crate) const SPAN_MISSES_MAX: u8 = 16;
-/// Bytes of work for which the read of a range or of a pin counts if it has missed.
+/// Cost in bytes that is charged to the turn's work budget when a range read or a read from a pinned snapshot misses
+/// the cache.
 pub(crate) const MISS_COST_BYTES: usize = 64 * 1024;
 
-/// A lookup whose bytes are to be brought into memory. The shell gives each back exactly once, also if it fails.
+/// A request to load the data for a lookup into memory on another thread. Each fetch must be returned to the node
+/// exactly once, even if it fails.
 #[derive(Clone, Debug)]
 pub struct Fetch {
-    /// The tree.
+    /// The id of the key index tree to read from.
     pub replica: ReplicaId,
-    /// The lookup that has missed, or would.
+    /// The lookup to perform, which missed the cache or is expected to.
     pub lookup: Lookup,
     pub(crate) shard: ShardId,
     pub(crate) purpose: FetchPurpose,
 }
 
 impl Fetch {
-    /// Whether it is for one client's read. The others hold up a whole shard, and should not queue behind these.
+    /// Returns whether the fetch is for a single client read. Other fetches block a whole shard, so they should not be
+    /// queued behind these.
     #[must_use]
     pub fn is_for_a_read(&self) -> bool {
         matches!(self.purpose, FetchPurpose::Read(_))
     }
 }
 
-/// The work that waits for a fetch.
+/// The kind of work that is waiting for a fetch to complete.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FetchPurpose {
     Read(FetchNumber),
@@ -56,11 +65,13 @@ pub(crate) enum FetchPurpose {
     Expiry,
 }
 
-/// The number of a fetch for a read. The request's own may belong to another by the time that the fetch ends.
+/// Identifies the fetch for a client read. The request id can't be used for this, because it may have been reused by
+/// the time the fetch completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FetchNumber(u64);
 
-/// Counts a node's fetches for reads. A fetch counts until it is back, even if its read has timed out.
+/// Tracks a node's in-flight fetches for client reads. A fetch counts until it completes, even if its read has timed
+/// out.
 #[derive(Debug, Default)]
 pub(crate) struct ReadFetches {
     begun: u64,
@@ -68,7 +79,7 @@ pub(crate) struct ReadFetches {
 }
 
 impl ReadFetches {
-    /// The number of a further fetch; `None` if too many are under way.
+    /// Registers a new fetch and returns its number, or `None` if too many fetches are in flight.
     pub(crate) fn begin(&mut self) -> Option<FetchNumber> {
         (self.in_flight < READ_FETCHES_MAX).then(|| {
             self.in_flight += 1;
@@ -82,7 +93,7 @@ impl ReadFetches {
     }
 }
 
-/// The refusal of a read that gets no fetch.
+/// Returns the overload error for a read that is rejected because too many fetches are in flight.
 pub(crate) fn too_many_fetches() -> Error {
     Error::overloaded("too many reads are waiting for the node's disk", RETRY_SOON_MS)
 }

@@ -1,41 +1,43 @@
-//! The queue of inputs that wait for a node's next turn. It bounds what may wait, and decides what is handled first.
+//! The queue of inputs waiting for a node's next event loop turn. It limits how much can be queued, and decides what is
+//! handled first.
 //!
-//! There are three kinds of input: the node's own (a synced batch, a tick, a finished job), peers' messages, and
-//! clients' requests. If everything fits into one turn, it is taken in order of arrival. If not, load must not cause an
-//! election: the node's own inputs come first, then peers' messages, then requests. Peers' messages leave at least a
-//! quarter of the remaining room to requests.
+//! There are three kinds of input: internal events (such as a synced batch, a tick or a finished job), peer messages,
+//! and client requests. If everything fits into one turn, inputs are handled in arrival order. Otherwise they are
+//! prioritized, so that overload does not cause an election: internal events come first, then peer messages, then
+//! requests. Peer messages leave at least a quarter of the remaining capacity to requests.
 //!
-//! Every queue has a bound. Requests are refused past [`Limits::requests_max`] and [`Limits::requests_bytes_max`]. A
-//! request that has waited for longer than [`Limits::wait_micros_max`], or whose deadline has passed, is returned for
-//! refusal when its turn comes, and does not count against the turn's room: its client is about to retry or has
-//! given up, and the work would be wasted. A peer's connection is not read while [`Limits::peer_bytes_max`] wait. The
-//! node's own inputs are always accepted; their number is bounded by the work that the node has started.
+//! Every queue is bounded. Requests are rejected above [`Limits::requests_max`] and [`Limits::requests_bytes_max`]. A
+//! request that has waited longer than [`Limits::wait_micros_max`], or whose deadline has passed, is handed back for
+//! rejection when it is dequeued, and does not count against the turn's capacity. Its client is about to retry or has
+//! given up, so handling it would be wasted work. Peer connections are not read while [`Limits::peer_bytes_max`] bytes
+//! are queued. Internal events are always accepted, since their number is bounded by the work that the node has
+//! started.
 //!
-//! *Not included*: fairness between clients. The bound on outstanding operations of each stream has to provide it.
+//! *Not handled here*: fairness between clients. That is left to the limit on each stream's outstanding operations.
 
 use std::collections::VecDeque;
 
 use crate::model::types::Time;
 
-/// In a full turn, peers' messages leave one part in so many of the room to requests.
+/// Divisor that gives the share of an overloaded turn's capacity which peer messages must leave for client requests.
 const PARTS_FOR_REQUESTS: usize = 4;
 
-/// The bounds of an inbox.
+/// Limits on the size of a node's input queue, and on how much one event loop turn takes from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most requests that wait for a turn. Any further request is refused as overloaded.
+    /// Maximum number of queued client requests. Additional requests are rejected as overloaded.
     pub requests_max: usize,
-    /// Bytes of waiting requests at which any further one is refused as overloaded. The last message that was accepted
-    /// may exceed this.
+    /// Total size of queued client requests, in bytes, at which additional requests are rejected as overloaded. The
+    /// last accepted message may exceed this limit.
     pub requests_bytes_max: usize,
-    /// Longest time in microseconds that a request may wait for a turn. After that it is refused. This is less than the
-    /// second after which a client retries.
+    /// Maximum time that a client request may wait in the queue before it is rejected, in microseconds. This is shorter
+    /// than the one second after which a client retries.
     pub wait_micros_max: u64,
-    /// Bytes of waiting peer messages at which no peer connection is read.
+    /// Total size of queued peer messages, in bytes, at which the node stops reading from peer connections.
     pub peer_bytes_max: usize,
-    /// Most inputs of one turn.
+    /// Maximum number of inputs handled in one event loop turn.
     pub turn_inputs_max: usize,
-    /// Bytes of inputs after which a turn takes no more.
+    /// Soft limit on the total size of the inputs handled in one event loop turn, in bytes.
     pub turn_bytes_max: usize,
 }
 
@@ -53,25 +55,25 @@ impl Default for Limits {
     }
 }
 
-/// The queue of inputs. `E` is the type of an input.
+/// A node's bounded, prioritized queue of inputs of type `E`.
 #[derive(Debug)]
 pub struct Inbox<E> {
     limits: Limits,
-    /// Number of inputs so far, which gives their order.
+    /// Total number of inputs enqueued so far, used to record their arrival order.
     arrived: u64,
     own: VecDeque<QueuedInput<E>>,
     peers: VecDeque<QueuedInput<E>>,
     requests: VecDeque<QueuedInput<E>>,
     peer_bytes: usize,
     request_bytes: usize,
-    /// The sum over all three queues.
+    /// Total size of the inputs in all three queues, in bytes.
     bytes: usize,
 }
 
 #[derive(Debug)]
 struct QueuedInput<E> {
     arrived: u64,
-    /// After this time the input is late: its sender has given up, or is about to retry.
+    /// The time after which the input expires, because its sender has given up or is about to retry.
     until: Time,
     bytes: usize,
     event: E,
@@ -84,7 +86,7 @@ impl<E> Default for Inbox<E> {
 }
 
 impl<E> Inbox<E> {
-    /// An empty inbox.
+    /// Creates an empty inbox with the given limits.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -99,32 +101,33 @@ impl<E> Inbox<E> {
         }
     }
 
-    /// Adds an input of the node itself, or any other that is rare.
+    /// Enqueues an internal event, or any other infrequent input. These have the highest priority and are never
+    /// rejected.
     pub fn push(&mut self, event: E) {
         let waiting = self.waiting(Time(u64::MAX), 0, event);
         self.own.push_back(waiting);
     }
 
-    /// Whether there is room for a peer's message. If not, its connection must not be read.
+    /// Returns whether another peer message can be queued. If not, the caller must stop reading from peer connections.
     #[must_use]
     pub fn has_capacity_for_peers(&self) -> bool {
         self.peer_bytes < self.limits.peer_bytes_max
     }
 
-    /// Adds a peer's message of this many bytes.
+    /// Enqueues a peer message with a size of `bytes`.
     pub fn push_peer(&mut self, bytes: usize, event: E) {
         self.peer_bytes += bytes;
         let waiting = self.waiting(Time(u64::MAX), bytes, event);
         self.peers.push_back(waiting);
     }
 
-    /// Whether there is room for this number of further requests. If not, they must be refused as overloaded.
+    /// Returns whether `count` more client requests can be queued. If not, the caller must reject them as overloaded.
     #[must_use]
     pub fn has_capacity_for_requests(&self, count: usize) -> bool {
         self.requests.len() + count <= self.limits.requests_max && self.request_bytes < self.limits.requests_bytes_max
     }
 
-    /// Adds a client's request of this many bytes. The client waits until the deadline.
+    /// Enqueues a client request with a size of `bytes`. `deadline` is the time at which the client stops waiting.
     pub fn push_request(&mut self, now: Time, deadline: Time, bytes: usize, event: E) {
         self.request_bytes += bytes;
         let until = deadline.min(now.plus_micros(self.limits.wait_micros_max));
@@ -132,14 +135,15 @@ impl<E> Inbox<E> {
         self.requests.push_back(waiting);
     }
 
-    /// Moves the inputs of one turn to `into`, and requests that have waited too long to `late`; those must be refused.
-    /// Late requests do not count against the turn's room. Returns `true` if nothing is left.
+    /// Dequeues the inputs for one event loop turn into `into`. Expired requests are moved to `late` instead, and the
+    /// caller must reject them. They do not count against the turn's capacity. Returns `true` if the inbox is now
+    /// empty.
     pub fn take(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) -> bool {
         let Limits { turn_inputs_max, turn_bytes_max, .. } = self.limits;
         debug_assert_eq!(self.bytes, self.peer_bytes + self.request_bytes, "the bytes are those of the queues");
         self.remove_late(now, late);
 
-        // If all inputs fit into the turn, none needs priority, and they keep their order of arrival.
+        // If all inputs fit into the turn, there is no need to prioritize, so keep them in arrival order.
         if self.len() <= turn_inputs_max && self.bytes <= turn_bytes_max {
             self.take_all(now, into, late);
             return true;
@@ -147,7 +151,7 @@ impl<E> Inbox<E> {
 
         point!(TurnCut);
         let mut capacity = TurnCapacity { inputs: turn_inputs_max, bytes: turn_bytes_max };
-        // The node's own inputs and its peers' go first, so that a flood of requests causes no election.
+        // Internal events and peer messages go first, so that a flood of requests does not cause an election.
         let own = capacity.fill(&mut self.own, into, 0);
         let peers = capacity.fill(&mut self.peers, into, PARTS_FOR_REQUESTS);
         self.bytes -= own + peers;
@@ -163,25 +167,25 @@ impl<E> Inbox<E> {
         self.is_empty()
     }
 
-    /// Number of waiting inputs.
+    /// Returns the total number of queued inputs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.own.len() + self.peers.len() + self.requests.len()
     }
 
-    /// Whether no input waits.
+    /// Returns whether no inputs are queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Number of waiting requests.
+    /// Returns the number of queued client requests.
     #[must_use]
     pub fn requests(&self) -> usize {
         self.requests.len()
     }
 
-    /// The waiting inputs of the node itself.
+    /// Iterates over the queued internal events.
     pub fn own(&self) -> impl Iterator<Item = &E> {
         self.own.iter().map(|waiting| &waiting.event)
     }
@@ -192,7 +196,7 @@ impl<E> Inbox<E> {
         QueuedInput { arrived: self.arrived, until, bytes, event }
     }
 
-    /// Removes late requests from the front of the queue.
+    /// Moves expired requests from the front of the request queue to `late`.
     fn remove_late(&mut self, now: Time, late: &mut Vec<E>) {
         while self.requests.front().is_some_and(|first| first.until < now) {
             point!(RequestWaitedTooLong);
@@ -207,7 +211,7 @@ impl<E> Inbox<E> {
         Some(first)
     }
 
-    /// Takes all inputs in order of arrival.
+    /// Dequeues all inputs in arrival order, moving expired requests to `late`.
     fn take_all(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) {
         let arrived = |queue: &VecDeque<QueuedInput<E>>| queue.front().map_or(u64::MAX, |first| first.arrived);
         loop {
@@ -222,7 +226,7 @@ impl<E> Inbox<E> {
                 _ => &mut self.requests,
             };
             let Some(waiting) = queue.pop_front() else { break };
-            // Deadlines differ, so a late request may have stood behind one that `remove_late` stopped at.
+            // Deadlines vary, so an expired request may be queued behind the one at which `remove_late` stopped.
             if waiting.until < now { &mut *late } else { &mut *into }.push(waiting.event);
         }
         self.bytes = 0;
@@ -231,16 +235,16 @@ impl<E> Inbox<E> {
     }
 }
 
-/// The remaining room of a turn.
+/// The number of inputs and bytes that an event loop turn can still take from the inbox.
 struct TurnCapacity {
     inputs: usize,
     bytes: usize,
 }
 
 impl TurnCapacity {
-    /// Takes inputs from a queue while there is room. If `part_left` is not 0, leaves one part in `part_left` of the
-    /// room to others. If there is any room, one input is taken however large it is. Returns the bytes of the inputs
-    /// taken.
+    /// Moves inputs from `queue` to `into` while the turn has capacity, and returns their total size in bytes. If
+    /// `part_left` is nonzero, `1 / part_left` of the capacity is left for other queues. As long as any capacity
+    /// remains, the next input is taken regardless of its size.
     fn fill<E>(&mut self, queue: &mut VecDeque<QueuedInput<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
         let left = |all: usize| all.checked_div(part_left).unwrap_or(0);
         let inputs_left = left(self.inputs);
@@ -328,7 +332,8 @@ mod tests {
         let mut inbox = Inbox::new(LIMITS);
         (0..6).for_each(|at| inbox.push_request(Time(at * 30), NEVER, 1, 'r'));
         assert!(!inbox.has_capacity_for_requests(1));
-        // They arrived at 0, 30, .. 150. Those from before 60 have waited for more than 100.
+        // The requests arrived at times 0, 30, ..., 150. Those that arrived before 60 have waited longer than the limit
+        // of 100.
         assert_eq!(taken(&mut inbox, 160), ("rrrr".into(), "rr".into(), true));
         assert!(inbox.has_capacity_for_requests(6));
         assert!(!inbox.has_capacity_for_requests(7));
@@ -341,10 +346,10 @@ mod tests {
             inbox.push_request(Time(0), Time(deadline), 300, name);
         }
         inbox.push_request(Time(50), NEVER, 300, 'f');
-        // The 1,800 bytes do not fit into a turn. The inputs that are not late do.
+        // The full 1,800 bytes do not fit into a turn, but the unexpired requests do.
         assert_eq!(taken(&mut inbox, 50), ("acf".into(), "bde".into(), true));
         assert!(inbox.has_capacity_for_requests(6));
-        // A request whose deadline is this very moment is still handled.
+        // A request whose deadline is exactly now is still handled.
         inbox.push_request(Time(50), Time(60), 1, 'g');
         assert_eq!(taken(&mut inbox, 60), ("g".into(), String::new(), true));
     }
@@ -358,7 +363,7 @@ mod tests {
         inbox.push_request(Time(50), NEVER, 900, 's');
         inbox.push_request(Time(50), NEVER, 900, 't');
         assert!(!inbox.has_capacity_for_requests(1));
-        // The first has waited too long. Of the others, a turn takes all that begin within its bytes.
+        // The first request has expired. The turn takes each of the others as long as any of its byte capacity remains.
         assert_eq!(taken(&mut inbox, 101), ("st".into(), "r".into(), true));
         assert!(inbox.has_capacity_for_requests(6));
         inbox.push_request(Time(200), NEVER, 2_000, 'u');

@@ -1,7 +1,8 @@
-//! The inputs and outputs of a turn. These plain values are the whole boundary between the algorithm and the outside
-//! world.
+//! The inputs and outputs of an event loop turn. These plain values are the entire interface between the core and the
+//! outside world.
 //!
-//! Invariant: effects leave a turn only by its return value. The core has no channel, callback, lock or async function.
+//! Invariant: a turn has no side effects other than the outputs that it returns. The core uses no channels, callbacks,
+//! locks or async functions.
 
 use std::sync::Arc;
 
@@ -34,214 +35,221 @@ use crate::{
     storage::log::record::LogBatch,
 };
 
-/// An input of `Node::turn`.
+/// An event for a node to handle in `Node::turn`.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// One tick of the logical clock. After a stall there is one tick, not all that were missed.
+    /// One tick of the logical clock. After a stall, only one tick is delivered, not all the missed ones.
     Tick,
-    /// A message from a peer whose handshake was accepted.
+    /// A message arrived from a peer that has completed the handshake.
     Peer {
-        /// The node that sent it.
+        /// The node that sent the message.
         from: NodeId,
-        /// The message.
+        /// The received message.
         message: PeerMessage,
     },
-    /// The transport could not deliver a message, or gave up a connection on which it had sent one.
+    /// The transport failed to deliver a message, or closed a connection on which it had sent one.
     Undelivered {
-        /// The node that should have received it.
+        /// The node that the message was addressed to.
         to: NodeId,
-        /// The message's shard; `None` stands for all shards.
+        /// The shard that the message was about, or `None` if all shards may be affected.
         shard: Option<ShardId>,
     },
-    /// The main connection to a peer was made, or is gone.
+    /// The main connection to a peer was established or lost.
     Contact {
-        /// The peer.
+        /// The peer whose connection changed.
         peer: NodeId,
-        /// The level of its build; `None` if there is no connection any more.
+        /// The feature level that the peer's build supports, or `None` if the connection was lost.
         level: Option<Level>,
     },
-    /// A client's request.
+    /// A request arrived from a client.
     Request(Request),
-    /// The log has synced this batch and all earlier ones.
+    /// The WAL has synced the reported batch and all earlier ones.
     Synced(LogReport),
-    /// An event of the checkpoint thread.
+    /// The checkpoint thread reported an event, such as a finished job.
     Checkpoint(Box<CheckpointEvent>),
-    /// A fetch has ended.
+    /// A background disk read that was requested with `Output::Fetch` has completed.
     Fetched(Box<Fetch>),
-    /// The free space on the disk, reported at least once a second, and more often as the disk fills.
+    /// A report of the free disk space. It is delivered at least once per second, and more often as the disk fills up.
     DiskFree {
-        /// Free bytes for this process.
+        /// Number of free bytes available to this process.
         bytes: u64,
     },
-    /// Puts are to leave room on the disk for a merge of the largest replica, beside the reserve. Given once at the
-    /// start, unless the operator has chosen the reserve.
+    /// Makes puts leave enough disk space for a compaction of the largest replica, in addition to the reserve.
+    /// Delivered once at startup, unless the operator set the reserve explicitly.
     ReserveCompactionHeadroom,
-    /// The node is to keep the room that it kept in its last run. Given once at the start, behind
+    /// Restores the disk headroom that the node maintained in its previous run. Delivered once at startup, after
     /// [`Input::ReserveCompactionHeadroom`].
     RestoreHeadroom {
-        /// That room.
+        /// The headroom state that the previous run saved.
         saved: SavedHeadroom,
-        /// The size of the largest replica's files, which stands for its merge until all replicas are loaded.
+        /// The size of the largest replica's files, in bytes. It serves as the estimate of the space that a compaction
+        /// needs until all replicas are loaded.
         compaction_bytes: u64,
     },
-    /// The node's memory budget, given once at the start. A small budget makes its leaders evict idle sessions sooner.
+    /// Sets the node's memory budget. Delivered once at startup. With a small budget, the node's leaders evict idle
+    /// sessions sooner.
     MemoryBudget {
-        /// The size of the budget.
+        /// The node's memory budget, in bytes.
         bytes: usize,
     },
-    /// The CPU time of the thread that takes the turns, reported about once a second.
+    /// A report of the event loop thread's CPU usage, delivered about once per second.
     CpuUsage {
-        /// The share of a core that it has used since the last report.
+        /// The thread's CPU usage since the last report, in thousandths of a core.
         thousandths: u32,
     },
-    /// This node's addresses, zone and weight, given once at the start. The meta shard records them if they have
+    /// Provides this node's addresses, zone and weight. Delivered once at startup. The meta shard records them if they
     /// changed.
     Describe(NodeDescription),
-    /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
+    /// The node is about to shut down. It must transfer all its leaderships and stop accepting new requests.
     PrepareToStop,
-    /// Whether the node fails its clients, as with an expired certificate or lost files. Meanwhile it votes and serves
-    /// its open connections, but leads only where no other node will.
+    /// Sets whether the node should avoid leadership because it can't serve clients properly, for example due to an
+    /// expired certificate or lost files. While set, the node still votes and serves its open connections, but only
+    /// leads shards that no other node will.
     DeclineLeadership(bool),
-    /// The log must [give up segments](crate::log::Log::vacate) in which these shards still have entries.
+    /// The WAL must [vacate segments](crate::log::Log::vacate) in which these shards still have entries.
     VacateLog(Vec<ShardId>),
-    /// A node that asks to join wants to replace the member at its address.
+    /// A node that is requesting to join the cluster asks to replace the existing member at its address.
     Claim(Box<JoiningNode>),
-    /// Whether this node keeps the cluster's level where it is.
+    /// Sets whether this node prevents the cluster's feature level from being raised (an upgrade hold).
     HoldLevel(bool),
 }
 
-/// An output of `Node::turn`. Outputs are carried out in order.
+/// An effect requested by `Node::turn`. The caller must execute outputs in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Sends a message to a peer. It may be lost, but is never sent twice.
+    /// Sends a message to a peer. The message may be lost, but is never sent twice.
     Send {
-        /// The node that receives it.
+        /// The node to send the message to.
         to: NodeId,
-        /// The message.
+        /// The message to send.
         message: PeerMessage,
     },
-    /// Writes this batch to the log and syncs it. The next batch follows only after this one was reported as synced.
+    /// Writes a batch to the WAL and fsyncs it. The node only outputs the next batch after this one is reported as
+    /// synced.
     LogBatch(LogBatch),
-    /// A job for the checkpoint thread.
+    /// Submits a job to the checkpoint thread.
     Checkpoint(Box<CheckpointJob>),
-    /// A lookup for a thread that may wait for the disk.
+    /// Submits a lookup to a background thread, which may block on the disk.
     Fetch(Box<Fetch>),
-    /// The answer to a request; exactly one for each.
+    /// Sends the response to a client request. Every request gets exactly one response.
     Reply {
-        /// The request.
+        /// The id of the request being answered.
         request: RequestId,
-        /// The result.
+        /// The request's response, or the error with which it failed.
         result: Result<Answer, Error>,
     },
-    /// The map has changed, and must be sent to clients that watch it.
+    /// The shard map changed, and must be sent to the clients that are watching it.
     MapChanged(ShardMap),
-    /// Connections with peers of a lower level than this must be closed, and refused from now on. It comes before the
-    /// messages that such a peer would not understand.
+    /// Closes the connections to peers below this feature level, and rejects them from now on. This output precedes any
+    /// message that such a peer would not understand.
     RequireLevel(Level),
-    /// Authentication is on, and this table decides from now on.
+    /// Authentication is enabled, and requests must be checked against this user table from now on.
     EnforceUsers(Arc<Users>),
-    /// Stores the table that is enforced. Once that is synced, the node may confirm its version.
+    /// Persists the user table that is being enforced. Once it is synced, the node may confirm the table's version.
     StoreUsers(Arc<Users>),
-    /// An event for operators.
+    /// Reports an event of interest to operators.
     Notice(Notice),
 }
 
-/// A request that the server has accepted. Keys and values are within bounds by their types.
+/// A client request that the server has accepted. The key and value types guarantee that size limits are respected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its number, below [`RequestId::FIRST_OF_NODE`]. The reply carries it.
+    /// The request's id, which is echoed in the response. It must be below [`RequestId::FIRST_OF_NODE`].
     pub id: RequestId,
-    /// Its shard, according to the client's map.
+    /// The target shard, according to the client's shard map.
     pub shard: ShardId,
-    /// The epoch of the row that the client used; `None` if it knows none.
+    /// The epoch of the shard map row that the client used for routing, or `None` if the client doesn't have one.
     pub epoch: Option<Epoch>,
-    /// The time at which the client stops waiting, on this node's clock.
+    /// The time at which the client stops waiting for a response, on this node's clock.
     pub deadline: Time,
-    /// The operation.
+    /// The operation to perform.
     pub operation: Operation,
 }
 
-/// The operation of a request.
+/// The operation that a request asks a shard to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Reads a key.
+    /// Reads a key's value and revision.
     Get {
-        /// The key.
+        /// The key to read.
         key: Key,
-        /// The consistency of the read.
+        /// How fresh the result of the read must be.
         consistency: Consistency,
     },
-    /// Changes a key.
+    /// Writes to a single key, for example with a put, delete or increment.
     Write {
-        /// The change.
+        /// The key, the change to make, and any condition on it.
         write: Write,
-        /// The durability; `None` for the cluster's default.
+        /// When to acknowledge the write, or `None` to use the cluster's default durability.
         durability: Option<Durability>,
     },
-    /// Reads a key with the time that it has left.
+    /// Reads a key's entry together with its remaining time to live.
     GetTtl {
-        /// The key.
+        /// The key to read.
         key: Key,
-        /// The consistency of the read.
+        /// How fresh the result of the read must be.
         consistency: Consistency,
     },
-    /// Reads the first keys of a range.
+    /// Reads one page of a range scan.
     Page {
-        /// The range, and the size of the page.
+        /// The key range to scan, and the page size limits.
         request: Box<PageRequest>,
-        /// The consistency of the read.
+        /// How fresh the result of the scan must be.
         consistency: Consistency,
     },
-    /// Waits for changes of a range. Any replica answers, but only the leader if the request names no revision.
+    /// Waits for changes in a key range, on behalf of a watch. Any replica can serve this, unless the request has no
+    /// start revision, in which case only the leader can.
     Changes(Box<ChangesRequest>),
-    /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
+    /// Runs a transaction that has passed [`Transaction::check`]. Transactions always use sync durability.
     Transact(Box<Transaction>),
-    /// Waits for messages of a topic. Only the leader answers.
+    /// Waits until messages are available in a topic partition. Only the leader serves this.
     AwaitMessages(Box<Wait>),
-    /// Runs a step of a transaction over shards. Only nodes send it.
+    /// Runs one two-phase commit step of a cross-shard transaction. Only nodes send this, never clients.
     Step(Box<Step>),
-    /// Opens a session with the shard, for this user.
-    /// With a key, it is opened only if that key's writes can run in it.
+    /// Opens a session on the shard for the given user. If a key is given, the session is only opened if writes to that
+    /// key can run in it.
     OpenSession(UserId, Option<Key>),
-    /// Waits until a write is durable, or says that it is lost.
+    /// Waits until an async write is durable, or reports that it was lost.
     WaitDurable {
-        /// The write.
+        /// The token that was returned when the write was accepted.
         token: Token,
     },
-    /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
-    /// [`ClusterCommand::Join`], [`ClusterCommand::SetMemberState`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
-    /// [`ClusterCommand::Accept`], [`ClusterCommand::Policy`] and [`ClusterCommand::UserStore`].
+    /// Changes the cluster's membership or replica placement plans. Only the meta shard accepts this, and only for
+    /// [`ClusterCommand::Join`], [`ClusterCommand::SetMemberState`], [`ClusterCommand::Plan`],
+    /// [`ClusterCommand::Split`], [`ClusterCommand::Accept`], [`ClusterCommand::Policy`] and
+    /// [`ClusterCommand::UserStore`].
     ChangeCluster(Box<ClusterCommand>),
-    /// A request of a backup or a restore.
+    /// Performs one step of a backup or restore.
     Backup(Box<BackupRequest>),
-    /// A request about a snapshot.
+    /// Opens, renews, reads from or closes a read snapshot.
     Snapshot(Box<SnapshotRequest>),
-    /// Hands the shard's leadership to another node.
+    /// Transfers the shard's leadership to another node.
     TransferLeader {
-        /// The node that is to lead.
+        /// The node that should become the leader.
         to: NodeId,
     },
 }
 
-/// A request about a [snapshot](crate::snapshot).
+/// An operation on a read [snapshot](crate::snapshot).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotRequest {
-    /// Opens a snapshot of a range, for this user.
+    /// Opens a snapshot of a key range for the given user.
     Open(KeyRange, UserId),
-    /// Keeps a snapshot for another minute, and gets its table.
+    /// Keeps a snapshot alive for another minute, and returns its table of pinned shard states.
     Renew(SnapshotId),
-    /// The same, and lets a snapshot of this user end early if it lies idle while the user's new ones find no room.
+    /// Renews the given user's snapshot like `Renew`, and marks it as evictable: it may be closed early if it is idle
+    /// and there is no capacity for the user's new snapshots.
     GiveWay(SnapshotId, UserId),
-    /// Ends a snapshot of this user.
+    /// Closes a snapshot that belongs to the given user.
     Close(SnapshotId, UserId),
-    /// Reads a key. The answer is [`Answer::Got`].
+    /// Reads a key from a snapshot. The response is [`Answer::Got`].
     Get(SnapshotId, Key),
-    /// Reads the first keys of a range. The answer is [`Answer::Page`].
+    /// Reads one page of a range scan from a snapshot. The response is [`Answer::Page`].
     Page(SnapshotId, PageRequest),
 }
 
 impl Operation {
-    /// The right that its caller needs.
+    /// Returns the permission that a client needs in order to perform this operation.
     #[must_use]
     pub fn need(&self) -> Need<'_> {
         match self {
@@ -268,7 +276,7 @@ impl Operation {
         }
     }
 
-    /// The level that the entry needs which it writes.
+    /// Returns the feature level required by the log entry that this operation writes.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -280,7 +288,7 @@ impl Operation {
         }
     }
 
-    /// Bytes of its key and its value.
+    /// Returns the size of the operation's keys and values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -310,7 +318,7 @@ impl Operation {
         }
     }
 
-    /// Names the user whose session or snapshot it opens or uses.
+    /// Sets the authenticated user as the owner of the session or snapshot that this operation opens or uses.
     pub fn set_user(&mut self, caller: UserId) {
         match self {
             Self::OpenSession(user, _) => *user = caller,
@@ -329,238 +337,249 @@ impl Operation {
     }
 }
 
-/// The kinds of reads of one key. They differ only in their answer.
+/// The kinds of single-key read. They differ only in their response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum KeyRead {
-    /// [`Operation::Get`].
+    /// A read that returns the key's entry ([`Operation::Get`]).
     Entry,
-    /// [`Operation::GetTtl`].
+    /// A read that also returns the key's remaining time to live ([`Operation::GetTtl`]).
     Ttl,
 }
 
-/// How fresh a read must be.
+/// The consistency level of a read, which determines how fresh its result must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// The read sees every write that was acknowledged before it began. Only the leader answers.
+    /// The read observes every write that was acknowledged before the read started. Only the leader can serve it.
     #[default]
     Linearizable,
-    /// The state was current at most this long ago, by the clock of the node that answers. Any replica answers.
+    /// Bounded staleness: the read observes a state that was current at most `age_micros_max` ago, by the serving
+    /// node's clock. Any replica can serve it.
     Bounded {
-        /// Greatest age in microseconds.
+        /// Maximum staleness of the result, in microseconds.
         age_micros_max: u64,
     },
-    /// The state that the replica has applied, of any age. Any replica answers.
+    /// The read observes whatever state the replica has applied, however stale. Any replica can serve it.
     Stale,
 }
 
-/// The answer to a successful request.
+/// The response to a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To `Get`.
+    /// The response to a `Get`.
     Got {
-        /// The key's entry; `None` if the key is absent.
+        /// The key's value and revision, or `None` if the key does not exist.
         entry: Option<Entry>,
-        /// The shard's revision when it was read.
+        /// The shard's revision at the time of the read.
         revision: Revision,
-        /// Greatest possible age of the state that was read, in microseconds: 0 for a linearizable read; `None` if it
-        /// is not known, as for a stale read at a replica that has not heard from a leader.
+        /// An upper bound on the staleness of the result, in microseconds. It is 0 for a linearizable read, and `None`
+        /// if unknown, for example for a stale read on a replica that has had no contact with a leader.
         age_micros: Option<u64>,
     },
-    /// To `Write`, acknowledged as sync.
+    /// The response to a `Write` with sync durability, sent after the write was committed.
     Written {
-        /// The revision of the write; 0 if it changed nothing (the delete of an absent key).
+        /// The revision assigned to the write, or 0 if it changed nothing (a delete of an absent key).
         revision: Revision,
-        /// The state of the key before the write.
+        /// The key's state before the write.
         previous: Previous,
-        /// The write's position in the log; for a remembered outcome, that of its last attempt.
+        /// The write's position in the Raft log. If the outcome came from the session's cache, this is the position of
+        /// the latest retry.
         token: Option<Token>,
     },
-    /// To `Write`, acknowledged as async: accepted, not yet committed.
+    /// The response to a `Write` with async durability. The leader accepted the write, but it is not committed yet.
     Accepted {
-        /// Identifies the write for `WaitDurable`.
+        /// A token that identifies the write in a later `WaitDurable` request.
         token: Token,
     },
-    /// To `GetTtl`.
+    /// The response to a `GetTtl`.
     GotTtl {
-        /// The key's entry; `None` if the key is absent.
+        /// The key's value and revision, or `None` if the key does not exist.
         entry: Option<Entry>,
-        /// Milliseconds until the key is due, rounded up; `None` if it lives for ever.
+        /// The key's remaining time to live in milliseconds, rounded up, or `None` if it never expires.
         ttl_millis: Option<u64>,
     },
-    /// To `Page`.
+    /// The response to a `Page` request: one page of scan results.
     Page(Box<Page>),
-    /// To `Changes`; `None` if this replica does not have them.
+    /// The response to a `Changes` request, or `None` if this replica does not have the requested changes.
     Changes(Option<Box<Changes>>),
-    /// To `Write` with an increment.
+    /// The response to a `Write` that increments a counter.
     Counted {
-        /// The revision of the write.
+        /// The revision assigned to the increment.
         revision: Revision,
-        /// The new number.
+        /// The counter's value after the increment.
         number: i64,
     },
-    /// To `Transact`.
+    /// The response to `Transact`: the transaction's outcome.
     Transacted(Box<Transacted>),
-    /// To `AwaitMessages`: whether the caller should look. If not, the time is over.
+    /// The response to `AwaitMessages`: `true` if the client should check for messages now, or `false` if the wait
+    /// timed out.
     Awaited(bool),
-    /// To a subscriber's `AwaitMessages`: the messages from its offset to the end of the partition, without a gap.
+    /// The response to a subscriber's `AwaitMessages`: all messages from the subscriber's offset to the end of the
+    /// partition, with no gaps.
     Messages(Vec<Entry>),
-    /// To `Step`.
+    /// The response to a two-phase commit `Step`.
     Stepped(Box<StepAnswer>),
-    /// To `OpenSession`.
+    /// The response to `OpenSession`: the id of the new session.
     SessionOpened(SessionId),
-    /// To `WaitDurable`: the write is committed, on disk at a majority, and applied.
+    /// The response to `WaitDurable` if the write is committed, on disk on a quorum, and applied.
     Durable,
-    /// To `WaitDurable`: the write did not take effect, and never will.
+    /// The response to `WaitDurable` if the write did not take effect and never will.
     Lost,
-    /// To `WaitDurable`: the write is older than the terms that the shard remembers, so its fate can't be determined.
+    /// The response to `WaitDurable` if the write's outcome can't be determined, because it predates the oldest term
+    /// that the shard retains.
     Forgotten,
-    /// To `Backup`.
+    /// The response to a `Backup` request.
     Backup(Box<BackupAnswer>),
-    /// To `Snapshot`.
+    /// The response to a `Snapshot` request.
     Snapshot(Box<SnapshotAnswer>),
-    /// To `ChangeCluster`.
+    /// The response to `ChangeCluster`: the outcome of the cluster command.
     ClusterChanged(ClusterOutcome),
-    /// To `TransferLeader`: the transfer has begun. The status shows whether it succeeds.
+    /// The response to `TransferLeader`: the leadership transfer has started. The cluster status shows whether it
+    /// succeeds.
     TransferBegun,
 }
 
-/// An event for operators. It happened at the time of the turn.
+/// An event that the core reports to operators. It has no timestamp, because it occurred during the turn that outputs
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The role of a replica changed.
+    /// A local replica's Raft role changed.
     Role {
-        /// The shard.
+        /// The shard whose replica changed its role.
         shard: ShardId,
-        /// Whether it leads now.
+        /// Whether the replica is now the leader.
         leads: bool,
-        /// Its term.
+        /// The replica's current Raft term.
         term: crate::model::types::Term,
-        /// The leader, if the replica knows it.
+        /// The node of the shard's current leader, if the replica knows it.
         leader: Option<NodeId>,
     },
-    /// A replica was taken out of service. It answers no requests until the node is restarted.
+    /// A replica was taken out of service. It serves no requests until the node is restarted.
     Quarantined {
-        /// The shard.
+        /// The shard whose replica was quarantined.
         shard: ShardId,
-        /// The reason.
+        /// A description of why the replica was quarantined.
         reason: String,
     },
-    /// A new replica was created here, at the request of its group's leader. Its state comes with a snapshot.
+    /// A new replica was created on this node at the request of its shard's leader. It will receive its state as a Raft
+    /// snapshot.
     ReplicaCreated {
-        /// The shard.
+        /// The shard that the new replica belongs to.
         shard: ShardId,
-        /// The replica.
+        /// The id of the new replica.
         replica: ReplicaId,
     },
-    /// A replica was removed from its group, and is deleted here.
+    /// A replica was removed from its Raft group, and is being deleted from this node.
     ReplicaRemoved {
-        /// The shard.
+        /// The shard that the replica belonged to.
         shard: ShardId,
-        /// The replica.
+        /// The id of the removed replica.
         replica: ReplicaId,
     },
-    /// A replica begins to serve, because its state has been verified.
+    /// A replica's state was verified, so the replica starts serving requests.
     Verified {
-        /// The shard.
+        /// The shard whose replica was verified.
         shard: ShardId,
-        /// The index of the verified state.
+        /// The log index of the verified state.
         index: crate::model::types::LogIndex,
     },
-    /// A replica has no usable state, and must get it from a peer.
+    /// A replica has no usable state, and must fetch it from a peer.
     StateLost {
-        /// The shard.
+        /// The shard whose replica lost its state.
         shard: ShardId,
-        /// The reason.
+        /// A description of why the state is unusable.
         reason: String,
     },
-    /// A replica skipped a mark, because it was busy with a checkpoint.
+    /// A replica skipped a checkpoint mark because it was still busy with another checkpoint.
     MarkSkipped {
-        /// The shard.
+        /// The shard whose replica skipped the mark.
         shard: ShardId,
-        /// The mark.
+        /// The log index of the skipped checkpoint mark.
         index: crate::model::types::LogIndex,
     },
-    /// A replica's state differed from that of a majority. It was discarded, and the replica gets the state of the
-    /// majority.
+    /// A replica's state diverged from that of a majority. The state was discarded, and will be replaced with the
+    /// majority's.
     Diverged {
-        /// The shard.
+        /// The shard whose replica diverged.
         shard: ShardId,
-        /// The mark at which they differed.
+        /// The log index of the checkpoint mark at which the digests differed.
         index: crate::model::types::LogIndex,
-        /// The digest of this replica.
+        /// This replica's state digest at the checkpoint mark.
         own: crate::model::types::Digest,
-        /// The digest of the majority.
+        /// The state digest on which the majority of replicas agrees.
         majority: crate::model::types::Digest,
-        /// The nodes of the majority.
+        /// The nodes whose replicas have the majority's digest.
         held_by: Vec<NodeId>,
     },
-    /// Replicas of a shard have different states, and no majority agrees on one. This replica answers no requests.
+    /// A shard's replicas have diverged, and no majority agrees on one state. This replica stops serving requests.
     Disputed {
-        /// The shard.
+        /// The shard whose replicas disagree.
         shard: ShardId,
-        /// The mark at which they differ.
+        /// The log index of the checkpoint mark at which the digests differ.
         index: crate::model::types::LogIndex,
-        /// The known digests at that mark, by node.
+        /// The known state digests at the checkpoint mark, by node.
         held: Vec<(NodeId, crate::model::types::Digest)>,
     },
-    /// The dispute is over: a majority agrees with this replica.
+    /// A disagreement between replicas was resolved: a majority now agrees with this replica's state.
     DisputeResolved {
-        /// The shard.
+        /// The shard whose replicas had disagreed.
         shard: ShardId,
     },
-    /// A message from a peer was refused.
+    /// A message from a peer was rejected.
     Refused {
-        /// The peer.
+        /// The peer that sent the rejected message.
         from: NodeId,
-        /// The shard that it was about; `None` for messages about the map, and for a list that is empty or too long.
+        /// The shard that the message was about. It is `None` for messages about the shard map, and for a shard list
+        /// that is empty or too long.
         shard: Option<ShardId>,
-        /// The reason.
+        /// The reason why the message was rejected.
         reason: MessageRefusal,
     },
-    /// A leader has proven that the log lacks entries which this node has acknowledged. The node may have forgotten
-    /// votes too, so the shell must mark its directory as an older copy, and stop it.
+    /// A leader's message showed that this node's WAL is missing entries that the node had acknowledged. The node may
+    /// also have lost votes, so the caller must mark the data directory as an outdated copy and stop the node.
     RolledBack {
-        /// The leader's node.
+        /// The node of the leader whose message revealed the missing entries.
         leader: NodeId,
-        /// The shard.
+        /// The shard whose entries are missing.
         shard: ShardId,
     },
-    /// The node's leaders have held their writes for a cut, and propose again.
+    /// The node's leaders paused writes for a consistent cut (a snapshot or backup), and have now resumed them.
     WritesHeld {
-        /// The length of the hold.
+        /// How long writes were paused, in microseconds.
         micros: u64,
-        /// Whether the cut was a backup's. Only readers must leave writers 95 % of the time.
+        /// Whether the pause was for a backup. Only pauses for read snapshots are limited to 5% of the time.
         is_for_backup: bool,
     },
-    /// A snapshot that this node coordinates has ended before its user closed it.
+    /// A read snapshot that this node coordinates was lost before its user closed it.
     SnapshotLost(Loss),
-    /// The log's disk has not answered for an election timeout. The node hands over its leaderships.
+    /// A WAL sync has been pending for an election timeout. The node transfers its leaderships to other nodes.
     LogStalled,
-    /// The log's disk answers again.
+    /// The WAL is completing syncs again after a stall.
     LogResumed,
-    /// Most of the node's partners find it slow. It hands over its leaderships.
+    /// Most of the peers that share shards with this node consider it slow. The node transfers its leaderships to other
+    /// nodes.
     Slow(SlowReason),
-    /// The node has kept up with its partners for long enough to lead again.
+    /// The node is no longer considered slow: it has kept up with its peers for long enough to lead again.
     Recovered,
-    /// The disk is nearly full: client writes are refused.
+    /// The disk is nearly full, so client writes are being rejected.
     DiskLow {
-        /// Free bytes.
+        /// The free disk space, in bytes.
         free_bytes: u64,
     },
-    /// The disk has enough space again: client writes are accepted.
+    /// The disk has enough free space again, so client writes are being accepted.
     DiskEnough {
-        /// Free bytes.
+        /// The free disk space, in bytes.
         free_bytes: u64,
     },
 }
 
-/// The room on the disk that a node's puts leave for merges.
+/// The state of a node's compaction headroom (the disk space that puts leave free), which is persisted across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SavedHeadroom {
-    /// Whether puts are to leave room for a whole merge. Otherwise they leave only the log's usual size.
+    /// Whether puts must leave enough space for a full major compaction. Otherwise they only leave space for the WAL's
+    /// usual size.
     pub wants_compaction_headroom: bool,
-    /// Whether the disk has had that room. Only then is it kept.
+    /// Whether the disk has ever had enough free space for the headroom. The headroom is only enforced after that.
     pub has_had_headroom: bool,
-    /// The bytes that the log has given up while the disk was full.
+    /// Bytes of disk space that the WAL released while the disk was full.
     pub lent_bytes: u64,
 }

@@ -1,20 +1,20 @@
-//! The reasons for which a node refuses a message of a peer.
+//! The reasons for which a node rejects a peer's message.
 //!
-//! Each has a text for the log, and a label for the metric `kv_peer_messages_refused_total`. Released labels never
-//! change, because dashboards and alerts match on them.
+//! Each reason has a text for logging, and a label for the `kv_peer_messages_refused_total` metric. Released labels
+//! never change, because dashboards and alerts match on them.
 
 use std::fmt;
 
 macro_rules! message_refusals {
     ($($name:ident { text: $text:literal, label: $label:literal, })*) => {
-        /// The reason for refusing a message of a peer. `Display` gives the text for operators.
+        /// The reason why a peer's message was rejected. The `Display` output is a description for operators.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum MessageRefusal {
             $(#[doc = $text] $name,)*
         }
 
         impl MessageRefusal {
-            /// The value of the metric's label `reason`.
+            /// Returns the value of the `reason` label in the `kv_peer_messages_refused_total` metric.
             #[must_use]
             pub const fn label(self) -> &'static str {
                 match self {
@@ -34,7 +34,7 @@ macro_rules! message_refusals {
 }
 
 message_refusals! {
-    // Any message
+    // Reasons that apply to any message
     Undecodable {
         text: "the message can't be decoded",
         label: "its bytes are no message",
@@ -158,7 +158,7 @@ message_refusals! {
         label: "it answers what another was asked",
     }
 
-    // The map and the members
+    // The shard map and cluster membership
     InvalidMap {
         text: "the shard map is invalid",
         label: "its map can't be right",
@@ -182,7 +182,8 @@ message_refusals! {
 }
 
 impl MessageRefusal {
-    /// Whether an honest peer causes this refusal too, while only one of the two nodes knows of a move or a split.
+    /// Returns whether a correctly working peer can also cause this rejection, while only one of the two nodes knows
+    /// about a replica move or a split.
     #[must_use]
     pub const fn may_follow_a_change(self) -> bool {
         matches!(self, Self::ShardNotHere | Self::ReportAboutOthers | Self::SenderNotInGroup | Self::OtherReplica)

@@ -1,14 +1,14 @@
-//! The boundary of a turn: what goes into `Node::turn`, what comes out, and the [`Context`] that a node lends to its
-//! replicas meanwhile.
+//! The interface of an event loop turn: the inputs and outputs of `Node::turn`, and the [`Context`] that a node passes
+//! to its replicas during a turn.
 //!
-//! - [`inbox`]: inputs wait here for the next turn.
-//! - [`io`] and [`message`]: the inputs and outputs, and the messages between nodes.
-//! - [`fetch`]: lookups that would wait for the disk leave the turn.
-//! - [`settings`]: the node's timing and bounds.
-//! - [`WritePressure`]: which of these bounds are reached. [`TurnBudget`]: how much work the turn has left.
-//! - [`PeerHealth`]: which peers are lost, or unfit to lead.
-//! - [`Outbox`]: effects that all shards share. [`batcher`] gathers their records into one block of the log, and
-//!   [`rounds`] their proofs of leadership into one message for each peer.
+//! - [`inbox`]: the queue in which inputs wait for the next turn.
+//! - [`io`] and [`message`]: the input and output types, and the messages between nodes.
+//! - [`fetch`]: moves lookups that would block on the disk off the event loop.
+//! - [`settings`]: the node's timeouts and limits.
+//! - [`WritePressure`]: which of those limits are reached. [`TurnBudget`]: how much more work the turn may do.
+//! - [`PeerHealth`]: which peers are unreachable or ineligible to lead.
+//! - [`Outbox`]: outputs that are batched across shards. [`batcher`] combines their records into one WAL block, and
+//!   [`rounds`] combines their leadership checks into one message per peer.
 
 pub(crate) mod batcher;
 mod budget;
@@ -49,10 +49,12 @@ use crate::{
     storage::disk::{Lookup, StateStore},
 };
 
-/// A lost replica is replaced at this rate at least, unless an operator has lowered the rate of moves.
+/// Minimum rate at which a lost replica is rebuilt, in bytes per second, unless an operator has lowered the replica
+/// move rate.
 const REPAIR_BYTES_PER_SECOND: u64 = 4 * MOVE_BYTES_PER_SECOND_DEFAULT;
 
-/// Numbers that this node never uses twice, over all its starts: the start's own number plus a counter.
+/// A generator of numbers that this node never reuses, even across restarts. Each number is the current run's random id
+/// plus a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UniqueNumbers {
     run: u64,
@@ -64,17 +66,19 @@ impl UniqueNumbers {
         Self { run, count: 0 }
     }
 
-    /// The next number. Starts have random numbers of 64 bits, so that what two starts count from them does not meet.
+    /// Returns the next unique number. Each run starts from a random 64-bit number, so the ranges used by two runs are
+    /// very unlikely to overlap.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.count += 1;
         self.run.wrapping_add(self.count)
     }
 }
 
-/// What a node lends to a replica for one piece of work.
+/// The node-wide state that a replica borrows while it handles one unit of work.
 pub(crate) struct Context<'a> {
     pub(crate) now: Time,
-    /// The node's steady clock. It follows `now`, but never goes back, and never moves by more than a second at once.
+    /// The time on the node's steady clock, which follows `now` but never goes backwards, and never advances by more
+    /// than one second at a time.
     pub(crate) steady: Time,
     pub(crate) node: NodeId,
     pub(crate) cluster: &'a ClusterId,
@@ -85,9 +89,9 @@ pub(crate) struct Context<'a> {
     pub(crate) pressure: &'a WritePressure,
     pub(crate) health: &'a PeerHealth,
     pub(crate) budget: &'a mut TurnBudget,
-    /// Effects that all shards share, and that leave at the end of the turn.
+    /// Outputs that are batched across all shards and emitted at the end of the turn.
     pub(crate) outbox: &'a mut Outbox,
-    /// Effects that leave in the order in which they are added.
+    /// Outputs that are emitted individually, in the order in which they are added.
     pub(crate) outputs: &'a mut Vec<Output>,
 }
 
@@ -100,8 +104,11 @@ impl Context<'_> {
         self.outputs.push(Output::Reply { request, result });
     }
 
-    /// The bytes for which so many bytes of a new replica count, at the rate of moves. A shard that has lost a replica
-    /// is at risk until the new one is there, so its bytes count less. A lowered rate holds for all.
+    /// Returns how many bytes to charge against the replica move rate limit for transferring `bytes` bytes to a new
+    /// replica.
+    ///
+    /// A shard that lost a replica is at risk until the replacement is ready, so its bytes are discounted. If an
+    /// operator lowered the rate, there is no discount.
     pub(crate) fn paced_bytes(&self, shard: ShardId, bytes: u64) -> u64 {
         let members = &self.map.map().members;
         let is_lost = |node: NodeId| matches!(members.standing(node), Standing::Dead | Standing::Leaving);
@@ -117,17 +124,17 @@ impl Context<'_> {
         self.outputs.push(Output::Notice(notice));
     }
 
-    /// Reports a message that no honest peer sends.
+    /// Reports the rejection of a message that a correctly working peer would not send.
     pub(crate) fn refuse_message(&mut self, from: NodeId, shard: ShardId, reason: MessageRefusal) {
         self.notice(Notice::Refused { from, shard: Some(shard), reason });
     }
 
-    /// Has the shell bring the bytes of a lookup into memory.
+    /// Requests that a background thread load the data for a lookup into memory.
     pub(crate) fn fetch(&mut self, shard: ShardId, replica: ReplicaId, lookup: Lookup, purpose: FetchPurpose) {
         self.outputs.push(Output::Fetch(Box::new(Fetch { replica, lookup, shard, purpose })));
     }
 
-    /// Gives the checkpoint thread a job.
+    /// Submits a job to the checkpoint thread.
     pub(crate) fn start_job(&mut self, job: CheckpointJob) {
         self.outputs.push(Output::Checkpoint(Box::new(job)));
     }

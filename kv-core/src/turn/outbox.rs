@@ -1,4 +1,4 @@
-//! Effects that a node gathers from all its shards during a turn, and hands over together.
+//! Outputs that a node collects from all its shards during a turn, and emits together.
 
 use bytes::Bytes;
 
@@ -11,7 +11,8 @@ use crate::{
     storage::log::record::EntryKind,
 };
 
-/// What the shards of a node have in common: one log, one round of reads, one observer.
+/// The state that all of a node's shards share for batching their outputs: WAL writes, leadership checks, read fetches,
+/// and the record of applied entries for tests.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     pub(crate) batcher: Batcher,
@@ -21,7 +22,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// `run` is the random number of this start of the node.
+    /// Creates an empty outbox. `run` is the random id of the node's current run.
     pub(crate) fn new(run: u64, settings: &Settings) -> Self {
         let batcher = Batcher::new(settings.block_bytes_max);
         let rounds = LeadershipRounds::new(run);
@@ -29,12 +30,13 @@ impl Outbox {
     }
 }
 
-/// The entries that replicas have applied. They are kept only while a test watches them.
+/// A record of the log entries that the node's replicas have applied. Entries are only recorded if a test has enabled
+/// this.
 #[derive(Debug)]
 pub(crate) struct AppliedEntries(Option<Vec<AppliedEntry>>);
 
 impl AppliedEntries {
-    /// Keeps entries from now on.
+    /// Starts recording applied entries.
     pub(crate) fn watch(&mut self) {
         self.0.get_or_insert_default();
     }
@@ -43,7 +45,7 @@ impl AppliedEntries {
         self.0.is_some()
     }
 
-    /// Adds an entry. It is not even made if nobody watches.
+    /// Records an applied entry. If recording is disabled, the closure is not called.
     #[inline]
     pub(crate) fn record(&mut self, entry: impl FnOnce() -> AppliedEntry) {
         if let Some(entries) = &mut self.0 {
@@ -51,25 +53,26 @@ impl AppliedEntries {
         }
     }
 
-    /// The entries since the last call.
+    /// Returns the entries recorded since the last call.
     pub(crate) fn take(&mut self) -> Vec<AppliedEntry> {
         self.0.as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
 
-/// An entry that was applied to a replica's state, for checks from outside.
+/// A log entry that was applied to a replica's state, recorded so that tests can check it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedEntry {
-    /// The shard.
+    /// The shard whose replica applied the entry.
     pub shard: ShardId,
-    /// Its index.
+    /// The entry's index in the Raft log.
     pub index: LogIndex,
-    /// Its term.
+    /// The entry's Raft term.
     pub term: Term,
-    /// The kind of its data.
+    /// The type of the entry, which determines how `data` is decoded.
     pub kind: EntryKind,
-    /// Its data.
+    /// The entry's encoded payload.
     pub data: Bytes,
-    /// The outcomes of its commands, in their order. An outcome that a session remembered is as it was remembered.
+    /// The outcomes of the entry's commands, in order. For a retried write, this is the outcome as cached in its
+    /// session.
     pub outcomes: Vec<CommandOutcome>,
 }

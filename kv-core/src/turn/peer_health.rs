@@ -1,28 +1,31 @@
-//! The peers that this node has lost, and those that should not lead.
+//! Tracks which peers this node considers lost, and which should not be leaders.
 //!
-//! A peer is *lost* when its connection is gone, or when it has sent nothing for an election timeout. The followers of
-//! a lost leader elect another at once.
+//! A peer is *lost* when its connection closes, or when it has sent nothing for an election timeout. The followers of a
+//! lost leader start an election immediately.
 //!
-//! Invariant: all of this is a hint. A wrong loss can cost an election, but never an answer.
+//! Invariant: all of this is only a hint. Wrongly considering a peer lost can cause an unnecessary election, but never
+//! an incorrect response.
 
 use std::collections::BTreeMap;
 
 use super::{crash_loop::CrashLoop, message::Ping, peer_space::PeerSpace, settings::Settings};
 use crate::model::types::NodeId;
 
-/// The peers that a node has lost, and those that are unfit to lead.
+/// A node's view of its peers' health: which are unreachable, and which are ineligible to lead.
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
-    /// The ticks since each peer's last message. A peer leaves the table when it has fallen silent.
+    /// Number of ticks since each peer's last message. A peer is removed once it has been unresponsive for an election
+    /// timeout.
     silent_ticks: BTreeMap<NodeId, u64>,
-    /// The peer whose message was last noted in this tick. Messages come in runs, and only the first needs a lookup.
+    /// The sender of the last message recorded in this tick. Messages arrive in bursts from the same peer, and only the
+    /// first one needs a map lookup.
     last_sender: Option<NodeId>,
     lost: BTreeMap<NodeId, Loss>,
-    /// The last ping of each peer that has lately sent one.
+    /// The latest ping from each peer that sent one recently, sorted by peer id.
     pings: Vec<(NodeId, Ping)>,
-    /// The peers that have lately failed while they led.
+    /// The failure history of peers that recently failed while they were leaders.
     crash_loops: BTreeMap<NodeId, CrashLoop>,
-    /// The hash of the zone whose nodes should lead.
+    /// The hash of the name of the zone in which leaders should be placed, if one is configured.
     pub(crate) leader_zone: Option<u64>,
     pub(crate) space: PeerSpace,
 }
@@ -33,17 +36,18 @@ struct Loss {
     ticks: u64,
 }
 
-/// The evidence by which a peer is lost.
+/// The reason why a peer is considered lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LossCause {
-    /// The connection is gone. A new one ends the loss.
+    /// The connection to the peer was closed. The peer stops being lost when it reconnects.
     Connection,
-    /// The peer owes heartbeats, and has sent nothing for an election timeout. A message ends the loss.
+    /// The peer should be sending heartbeats, but has sent nothing for an election timeout. It stops being lost when
+    /// any message arrives.
     Silence,
 }
 
 impl PeerHealth {
-    /// Notes a message of a peer.
+    /// Records that a message was received from a peer.
     #[inline]
     pub(crate) fn record_contact(&mut self, peer: NodeId) {
         if self.last_sender != Some(peer) {
@@ -53,7 +57,7 @@ impl PeerHealth {
         }
     }
 
-    /// Notes a new connection to a peer.
+    /// Records that a connection to a peer was established.
     pub(crate) fn connected(&mut self, peer: NodeId) {
         self.end_loss(peer, LossCause::Connection);
     }
@@ -64,12 +68,12 @@ impl PeerHealth {
         }
     }
 
-    /// Begins the loss of a peer.
+    /// Marks a peer as lost for the given reason.
     pub(crate) fn mark_lost(&mut self, peer: NodeId, cause: LossCause) {
         self.lost.insert(peer, Loss { cause, ticks: 0 });
     }
 
-    /// Counts the loss of a peer as a failure, if the peer led or has failed before.
+    /// Counts the loss of a peer towards crash loop detection, if the peer was a leader or has failed recently.
     pub(crate) fn record_failure(&mut self, peer: NodeId, was_leader: bool, settings: &Settings) {
         if let Some(crash_loop) = self.crash_loops.get_mut(&peer) {
             crash_loop.record_failure(was_leader, settings);
@@ -78,18 +82,19 @@ impl PeerHealth {
         }
     }
 
-    /// Whether a peer has failed so often that it should not lead yet.
+    /// Returns whether a peer has failed so often recently that it should not be given leadership yet.
     pub(crate) fn is_on_probation(&self, peer: NodeId, settings: &Settings) -> bool {
         self.crash_loops.get(&peer).is_some_and(|crash_loop| crash_loop.is_on_probation(settings))
     }
 
-    /// Counts a tick. Returns the peers that have now been silent for an election timeout.
+    /// Advances all timers by one tick. Returns the peers that have just reached an election timeout without sending a
+    /// message.
     pub(crate) fn tick(&mut self, settings: &Settings) -> Vec<NodeId> {
         let election_ticks = settings.election_ticks;
         self.last_sender = None;
         self.space.tick(election_ticks);
 
-        // The time in which a peer is down proves nothing about it.
+        // Time during which a peer is down does not count towards its probation.
         self.crash_loops.retain(|peer, crash_loop| {
             if self.silent_ticks.contains_key(peer) {
                 crash_loop.tick();
@@ -97,14 +102,14 @@ impl PeerHealth {
             !crash_loop.is_expired(settings)
         });
 
-        // A loss ends after an election timeout, since raft's own timeouts have taken over by then. So a peer that
-        // reaches this node in one direction only can lead again.
+        // A peer stops counting as lost after an election timeout, since Raft's own timeouts have taken over by then.
+        // This allows a peer with only one-way connectivity to this node to lead again.
         self.lost.retain(|_, loss| {
             loss.ticks += 1;
             loss.ticks < election_ticks
         });
 
-        // A silent peer leaves the table, so it is reported once for each silence.
+        // An unresponsive peer is removed from the map, so it is only reported once per outage.
         let mut silent = Vec::new();
         self.silent_ticks.retain(|peer, ticks| {
             *ticks += 1;
@@ -115,7 +120,7 @@ impl PeerHealth {
         silent
     }
 
-    /// Takes the recent pings, ascending by peer.
+    /// Replaces the recorded pings with the latest one from each peer. `pings` must be sorted by peer id.
     pub(crate) fn record_pings(&mut self, pings: Vec<(NodeId, Ping)>) {
         self.pings = pings;
     }
@@ -125,22 +130,22 @@ impl PeerHealth {
         Some(self.pings[at].1)
     }
 
-    /// Whether a peer has said that it should not lead.
+    /// Returns whether a peer's latest ping declared it ineligible to lead.
     pub(crate) fn is_ineligible(&self, peer: NodeId) -> bool {
         self.last_ping(peer).is_some_and(|ping| ping.is_ineligible)
     }
 
-    /// Whether a peer has sent nothing for an election timeout.
+    /// Returns whether a peer has sent no message for at least an election timeout.
     pub(crate) fn is_unresponsive(&self, peer: NodeId) -> bool {
         !self.silent_ticks.contains_key(&peer)
     }
 
-    /// Whether a peer is lost, by either cause.
+    /// Returns whether a peer is currently considered lost, due to either a closed connection or a timeout.
     pub(crate) fn is_lost(&self, peer: NodeId) -> bool {
         self.lost.contains_key(&peer)
     }
 
-    /// Whether a peer is lost because its connection is gone.
+    /// Returns whether a peer is considered lost because its connection was closed.
     #[inline]
     pub(crate) fn is_disconnected(&self, peer: NodeId) -> bool {
         !self.lost.is_empty() && self.lost.get(&peer).is_some_and(|loss| loss.cause == LossCause::Connection)

@@ -1,19 +1,22 @@
-//! The room that peers have for the delayed messages which this node's leaders append.
+//! Flow control for the delayed messages that this node's leaders append, based on their peers' free disk space.
 //!
-//! A follower must apply whatever is committed, and a few bytes of an expiry can make it write megabytes. So each ping
-//! grants its receiver a part of the sender's room. A peer without room still gets a trickle. Otherwise one full disk
-//! would stop all delayed messages, although puts go on.
+//! A follower must apply everything that is committed, and an expiry entry of a few bytes can make it write megabytes.
+//! Each ping therefore grants its receiver a share of the sender's free space. A peer with no free space still accepts
+//! a trickle. Otherwise a single full disk would stop all delayed messages, even though puts continue.
 
 use std::{cell::Cell, collections::BTreeMap};
 
 use crate::model::types::NodeId;
 
-/// The bytes that a ping without room grants: about 27 KiB a second.
+/// Minimum number of bytes that each ping grants for delayed messages, even if its sender's disk is full. This amounts
+/// to about 27 KiB per second.
 const TRICKLE_BYTES: i64 = 4 * 1024;
-/// A grant lasts for so many election timeouts. A follower that appends many messages may be late with its pings.
+/// Number of election timeouts after which a peer's disk space grant expires. It is generous because a follower that is
+/// appending many messages may send its pings late.
 const GRANT_TIMEOUTS: u64 = 4;
 
-/// The grants of the peers that ping this node. Any other peer sets no limit.
+/// The disk space that each peer has granted for delayed messages in its pings. A peer without a grant imposes no
+/// limit.
 #[derive(Debug, Default)]
 pub(crate) struct PeerSpace {
     grants: BTreeMap<NodeId, Grant>,
@@ -21,15 +24,15 @@ pub(crate) struct PeerSpace {
 
 #[derive(Debug, Default)]
 struct Grant {
-    /// Negative after a message that was larger than the grant.
+    /// The remaining bytes of the grant. Negative after appending a message that exceeded it.
     bytes: Cell<i64>,
     is_full: bool,
-    /// Its age.
+    /// Number of ticks since the peer last renewed the grant.
     ticks: u64,
 }
 
 impl PeerSpace {
-    /// Takes the grant of a ping. An older build makes none.
+    /// Records the disk space grant from a peer's ping. `bytes` is `None` for older builds, which make no grants.
     pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
         let Some(bytes) = bytes else { return };
         let grant = self.grants.entry(peer).or_default();
@@ -40,7 +43,8 @@ impl PeerSpace {
         grant.bytes.set(debt + i64::try_from(bytes).unwrap_or(i64::MAX).max(TRICKLE_BYTES));
     }
 
-    /// Each tick: forgets the peers that have stopped pinging, since they would never renew their grants.
+    /// Ages the grants by one tick, and removes those of peers that stopped sending pings, since they would never be
+    /// renewed.
     pub(super) fn tick(&mut self, election_ticks: u64) {
         self.grants.retain(|_, grant| {
             grant.ticks += 1;
@@ -52,12 +56,12 @@ impl PeerSpace {
         self.grants.get(&peer).is_some_and(|grant| grant.is_full)
     }
 
-    /// The bytes that are left of a peer's grant.
+    /// Returns the remaining bytes of a peer's grant, or `u64::MAX` if the peer has no grant and so imposes no limit.
     pub(crate) fn bytes(&self, peer: NodeId) -> u64 {
         self.grants.get(&peer).map_or(u64::MAX, |grant| grant.bytes.get().try_into().unwrap_or(0))
     }
 
-    /// Counts the delayed messages of an expiry.
+    /// Charges the delayed messages that an expiry appends against a peer's grant.
     pub(crate) fn take(&self, peer: NodeId, bytes: u64) {
         if let Some(grant) = self.grants.get(&peer) {
             grant.bytes.set(grant.bytes.get().saturating_sub_unsigned(bytes));

@@ -1,7 +1,7 @@
-//! The reasons for which a node refuses writes or gives leaderships away: a full disk, a full or stalled log, full
-//! memtables, slowness, and a stop.
+//! Backpressure: the conditions under which a node rejects writes or transfers its leaderships away. These are a full
+//! disk, a full or stalled WAL, full memtables, being slow, and shutting down.
 //!
-//! The node notes what it measures, and every replica checks here before it queues a write.
+//! The node records its measurements here, and every replica checks them before it queues a write.
 
 use std::cell::Cell;
 
@@ -16,41 +16,45 @@ use crate::{
     storage::log::record::LogReport,
 };
 
-/// An empty block is written so many ticks after the last one, while the log has to shrink.
+/// Interval in ticks at which empty blocks are written to an otherwise idle WAL while it needs to shrink.
 const LOG_FULL_TICKS: u64 = 20;
 
-/// How close a node is to its bounds.
+/// Tracks how close a node is to its resource limits, in order to apply backpressure to writes.
 #[derive(Debug, Default)]
 pub(crate) struct WritePressure {
     pub(crate) disk: DiskSpace,
-    /// The log's segments are past `log_bytes_max`.
+    /// Whether the WAL's segments exceed `log_bytes_max`.
     is_log_full: bool,
-    /// See [`LogReport::can_shrink`].
+    /// Whether another append would shrink the WAL on a full disk. See [`LogReport::can_shrink`].
     can_log_shrink: bool,
-    /// Ticks since the log last said how large it is, while it has to shrink.
+    /// Number of ticks since the WAL last reported its size. Only counted while the WAL needs to shrink.
     log_full_ticks: u64,
-    /// The log's disk has been silent for an election timeout.
+    /// Whether a WAL sync has been pending for at least an election timeout.
     is_log_stalled: bool,
-    /// The node keeps as many entries in memory as it may, until marks are confirmed. Other nodes keep as many, so a
-    /// hand-over would not help.
+    /// Whether the Raft log entries retained in memory have reached the node's limit, and can't be released until
+    /// checkpoints are confirmed. Other nodes retain the same entries, so a leadership transfer would not help.
     is_retained_log_full: bool,
-    /// Bytes of the entries that no confirmed checkpoint covers, as of the last tick. Zero unless bulk writes come.
+    /// Size in bytes of the log entries that no confirmed checkpoint covers, as of the last tick. It is zero unless
+    /// bulk writes are arriving.
     unconfirmed_bytes: usize,
-    /// Bytes that this node's leaders have proposed since its kept entries passed their bound.
+    /// Number of bytes that this node's leaders have proposed since the retained log entries exceeded their limit, or
+    /// `None` while they are within it.
     overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
-    /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
+    /// Whether clients are unable to connect to the node. It then transfers its leaderships away, but accepts writes
+    /// until it has done so.
     declines_leadership: bool,
-    /// Its partners find the node slow: it gives leaderships away, but takes writes while it has them.
+    /// Whether the node's peers consider it slow. It then transfers its leaderships away, but accepts writes until it
+    /// has done so.
     is_slow: bool,
-    /// Bytes of the memtables of all shards, as of the start of the turn.
+    /// Total size of all shards' memtables at the start of the turn, in bytes.
     tables_bytes: usize,
-    /// Memory that only pins keep. The memtables have the rest of their budget.
+    /// Memory in bytes that is only kept alive by snapshot pins. It is subtracted from the memtable budget.
     pinned_bytes: usize,
     memtables: MemtableBudgetState,
-    /// The even share of a replica in half of `tables_bytes_max`.
+    /// Each replica's equal share of half the memtable budget (`tables_bytes_max`), in bytes.
     table_share_bytes: usize,
-    /// Bytes of the sessions of all shards, as of the last tick.
+    /// Total size of all shards' sessions as of the last tick, in bytes.
     sessions_bytes: usize,
 }
 
@@ -62,25 +66,28 @@ enum MemtableBudgetState {
     Exhausted,
 }
 
-/// Whether a command may use the part of the disk's reserve that is kept for deletes.
+/// Classifies a command by whether it may use the part of the disk reserve that is set aside for deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteKind {
-    /// It stores a value.
+    /// The command stores a value, and is rejected when the disk is nearly full.
     Grows,
-    /// It frees space, or must go on where space is short: a delete, a renewal, a new session, a change of the cluster.
+    /// The command frees space, or must keep working when the disk is nearly full. Examples are deletes, renewals, new
+    /// sessions and cluster changes.
     Essential,
 }
 
-/// Whether a write may use the last room below the bounds on memory. The node's pacer decides that.
+/// Classifies a write by whether it may use the last of the capacity below the node's memory limits. The node's pacer
+/// assigns the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteClass {
     Ordinary,
-    /// A long write among many.
+    /// A large write in a stream of many large writes. It must leave part of each memory limit free for ordinary
+    /// writes.
     Bulk,
 }
 
 impl WriteClass {
-    /// The part of a bound that writes of this class may fill.
+    /// Returns how many bytes of the limit `bytes_max` writes of this class may use.
     #[inline]
     pub(crate) fn bound(self, bytes_max: usize) -> usize {
         match self {
@@ -90,22 +97,22 @@ impl WriteClass {
     }
 }
 
-/// The bounds that one shard has reached, beside those of its node.
+/// The per-shard limits that one shard has reached, in addition to the node-wide limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShardPressure {
-    /// Its checkpoints don't keep up with its log.
+    /// Whether the shard's checkpoints are failing to keep up with its Raft log.
     pub(crate) is_log_full: bool,
-    /// Too much of its log lies above the last confirmed checkpoint.
+    /// Whether too much of the shard's Raft log is not yet covered by a confirmed checkpoint.
     pub(crate) is_unconfirmed_full: bool,
-    /// Too many commands wait for the end of a hand-over, or of a backup's hold.
+    /// Whether too many commands are queued, waiting for a leadership transfer or a backup's write pause to finish.
     pub(crate) is_queue_full: bool,
 }
 
 impl WritePressure {
-    /// Decides whether a leader on this node may queue another command.
+    /// Checks whether a leader on this node may queue another command.
     ///
     /// # Errors
-    /// The refusal, which says when to retry.
+    /// Returns the error with which to reject the command, which includes a retry delay.
     #[inline]
     pub(crate) fn admit(&self, kind: WriteKind, shard: ShardPressure) -> Result<(), Error> {
         match (self.disk.state, kind) {
@@ -152,7 +159,8 @@ impl WritePressure {
         Ok(())
     }
 
-    /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_budget).
+    /// Returns the number of bytes that writes may still add to the node's memory if that is [scarce](scarce_budget),
+    /// or `None` if there is plenty.
     pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.is_retained_log_full {
             return Some(0);
@@ -160,13 +168,13 @@ impl WritePressure {
         scarce_budget(self.tables_bytes, class.bound(settings.tables_bytes_max.saturating_sub(self.pinned_bytes)))
     }
 
-    /// The bytes of bulk writes that the node's memory can bear in this tick.
+    /// Returns the number of bytes of bulk writes that the node's memory can absorb in this tick.
     pub(crate) fn bulk_bytes_per_tick(&self, settings: &Settings) -> usize {
         let allowed = |bytes: usize, bytes_max: usize| {
             if bytes <= bytes_max / 2 {
                 usize::MAX
             } else if bytes <= WriteClass::Bulk.bound(bytes_max) {
-                // The leaders on other nodes fill the same memory meanwhile.
+                // Only allow part of the free memory, because leaders on other nodes are filling it at the same time.
                 (bytes_max - bytes).div_ceil(4)
             } else {
                 0
@@ -176,7 +184,8 @@ impl WritePressure {
         for_tables.min(allowed(self.unconfirmed_bytes, settings.kept_node_bytes_max))
     }
 
-    /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
+    /// Records the total size of all memtables at the start of a turn. The value is used for the whole turn, so that
+    /// all shards are treated equally.
     pub(crate) fn begin_turn(&mut self, tables_bytes: usize, replicas: usize, settings: &Settings) {
         self.tables_bytes = tables_bytes;
         let bytes_max = settings.tables_bytes_max.saturating_sub(self.pinned_bytes);
@@ -193,12 +202,12 @@ impl WritePressure {
         self.pinned_bytes = bytes;
     }
 
-    /// The free space on the disk with which the node takes all writes, and has room for any merge.
+    /// Returns the free disk space in bytes that the node needs in order to accept all writes and run any compaction.
     pub(crate) fn disk_bytes_wanted(&self, settings: &Settings) -> u64 {
         self.disk.bytes_wanted(self.tables_bytes, settings)
     }
 
-    /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.
+    /// Records the free disk space. Returns a notice if this causes the node to stop or resume accepting puts.
     pub(crate) fn record_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
         let was_full = self.is_disk_full();
         self.disk.record_free_space(free_bytes, self.tables_bytes, settings);
@@ -209,14 +218,14 @@ impl WritePressure {
         }
     }
 
-    /// Notes for how many ticks the log has owed a sync. Returns a notice if a stall begins or ends.
+    /// Records the number of ticks for which a WAL sync has been pending. Returns a notice if a stall starts or ends.
     pub(crate) fn record_sync_wait(&mut self, ticks: u64, settings: &Settings) -> Option<Notice> {
         let is_stalled = ticks >= settings.election_ticks;
         let was_stalled = std::mem::replace(&mut self.is_log_stalled, is_stalled);
         (was_stalled != is_stalled).then_some(if is_stalled { Notice::LogStalled } else { Notice::LogResumed })
     }
 
-    /// Notes the size of the log on disk, which the log reports with each sync.
+    /// Records the WAL's size on disk, which the WAL reports after each sync.
     pub(crate) fn record_log_report(&mut self, report: &LogReport, settings: &Settings) {
         self.disk.record_log_report(report);
         self.is_log_full = report.bytes > settings.log_bytes_max;
@@ -224,10 +233,12 @@ impl WritePressure {
         self.log_full_ticks = 0;
     }
 
-    /// Each tick: has an empty block written now and then while the log is past its bound, or takes room on a full disk.
+    /// Periodically queues an empty WAL block while the WAL exceeds its size limit, or could release space on a full
+    /// disk. Called on every tick.
     ///
-    /// A log must be written to in order to shrink: a segment goes when a later block has said so, and the shards that
-    /// pin the oldest one are reported with a block. While writes are refused there may be nothing else to write.
+    /// The WAL only shrinks when it is written to: a segment is only recycled after a later block records that, and the
+    /// shards that still need the oldest segment are only reported after an append. While client writes are being
+    /// rejected, there may be nothing else to write.
     pub(crate) fn tick_full_log(&mut self, batcher: &mut Batcher) {
         self.log_full_ticks += u64::from(self.is_log_full || (self.can_log_shrink && self.is_disk_full()));
         if self.log_full_ticks >= LOG_FULL_TICKS && batcher.is_idle() {
@@ -237,11 +248,11 @@ impl WritePressure {
         }
     }
 
-    /// Notes the bytes of the entries that all replicas keep in memory. While bulk writes come, the node also counts
-    /// the unconfirmed ones among them.
+    /// Records the total size of the log entries that all replicas retain in memory. While bulk writes are arriving,
+    /// `unconfirmed_bytes` gives the part that no confirmed checkpoint covers.
     ///
-    /// Bulk writes at other leaders can carry a node past its bound, whatever it refuses itself. Its short writes still
-    /// get the room that was kept for them.
+    /// Bulk writes to leaders on other nodes can push this node past its limit, no matter what it rejects locally. Its
+    /// own small writes can then still use the capacity that was reserved for them.
     pub(crate) fn record_retained_bytes(
         &mut self,
         bytes: usize,
@@ -257,7 +268,8 @@ impl WritePressure {
         self.is_retained_log_full = bytes > bytes_max && overdrawn >= reserve;
     }
 
-    /// Charges a leader's new entry to the room for short writes, if the kept entries are past their bound.
+    /// Charges a newly proposed entry against the capacity reserved for small writes, if the retained log entries
+    /// exceed their limit.
     #[inline]
     pub(crate) fn record_proposed(&self, bytes: usize) {
         self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
@@ -267,58 +279,63 @@ impl WritePressure {
         self.sessions_bytes = bytes;
     }
 
-    /// Notes whether clients are unable to connect to the node.
+    /// Sets whether the node avoids leadership because clients are unable to connect to it.
     pub(crate) fn set_declines_leadership(&mut self, declines_leadership: bool) {
         self.declines_leadership = declines_leadership;
     }
 
-    /// Notes whether the node is slow. Returns whether that is new.
+    /// Sets whether the node is considered slow. Returns whether the value changed.
     pub(crate) fn set_slow(&mut self, is_slow: bool) -> bool {
         std::mem::replace(&mut self.is_slow, is_slow) != is_slow
     }
 
-    /// Notes that the node is about to stop.
+    /// Records that the node is about to shut down.
     pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
     }
 
-    /// Whether no replica of the node should lead, if another can.
+    /// Returns whether the node's replicas should avoid leadership whenever another replica can lead.
     pub(crate) fn is_ineligible_to_lead(&self) -> bool {
         self.is_degraded() || self.is_slow
     }
 
-    /// Whether the node takes no writes, or no new clients. That is worse than being slow.
+    /// Returns whether the node is unable to accept writes or new clients. This is more severe than being slow.
     pub(crate) fn is_degraded(&self) -> bool {
         self.must_transfer_immediately() || self.declines_leadership || self.is_disk_full() || self.is_log_full
     }
 
-    /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint. A slow
-    /// node has no CPU time to spare, and keeps only its leaders awake.
+    /// Returns whether quiescent replicas may stay quiescent, because none of them has to transfer its leadership or
+    /// take a checkpoint. Being slow does not prevent this: a slow node has no CPU time to spare, so it only keeps its
+    /// leaders awake.
     pub(crate) fn allows_quiescence(&self) -> bool {
         !self.is_degraded() && !self.needs_checkpoints()
     }
 
-    /// Whether the node gives its leaderships away without delay: it is about to stop, or its log is stalled.
+    /// Returns whether the node must transfer its leaderships immediately, because it is shutting down or its WAL is
+    /// stalled.
     pub(crate) fn must_transfer_immediately(&self) -> bool {
         self.is_stopping || self.is_log_stalled
     }
 
-    /// Whether the memtables take half of their bound, so that checkpoints are due for the larger ones.
+    /// Returns whether the memtables use at least half of their budget, in which case the larger ones should be
+    /// checkpointed.
     pub(crate) fn needs_checkpoints(&self) -> bool {
         self.memtables != MemtableBudgetState::Enough
     }
 
-    /// Whether a memtable of this size is one of those. A checkpoint of a small one would free little for its syncs.
+    /// Returns whether a memtable of `table_bytes` bytes should be checkpointed to relieve memory pressure. Small
+    /// memtables are skipped, because checkpointing them would free little memory for the fsyncs that it costs.
     pub(crate) fn needs_checkpoint_of(&self, table_bytes: usize) -> bool {
         self.needs_checkpoints() && table_bytes >= self.table_share_bytes
     }
 
-    /// Whether the memtables are at their bound. No replica applies entries then, until a checkpoint has freed one.
+    /// Returns whether the memtables have reached their limit. If so, no replica applies entries until a checkpoint
+    /// frees a memtable.
     pub(crate) fn are_memtables_full(&self) -> bool {
         self.memtables == MemtableBudgetState::Exhausted
     }
 
-    /// Whether the disk has no room for puts.
+    /// Returns whether the disk is too full to accept puts.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.disk.is_full()
     }
@@ -344,7 +361,8 @@ impl WritePressure {
     }
 }
 
-/// The room below a bound, if at most a quarter is left. Writes are then paced.
+/// Returns the bytes remaining below `bytes_max` if at most a quarter of it is left, in which case writes are
+/// throttled. Otherwise returns `None`.
 pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
     Some(bytes_max.saturating_sub(bytes)).filter(|room| *room <= bytes_max / 4)
 }

@@ -1,26 +1,27 @@
-//! Rounds in which a node proves to itself that it still leads its shards: one message to each peer for all shards of a
-//! turn.
+//! Batched ReadIndex: rounds in which a node confirms that it still leads its shards. Each turn sends one message per
+//! peer, covering all shards.
 //!
-//! This is Raft's ReadIndex (thesis 6.4) with two differences. The shards of a node share their messages. And the
-//! question is no heartbeat, so that it changes nothing in raft; heartbeats go on beside it. raft's own ReadIndex asks
-//! by a heartbeat for each shard and round, each with its answer, its checks and its Ready on both sides. That was more
-//! than half of the cost of a read.
+//! This is Raft's ReadIndex protocol (section 6.4 of the Raft thesis) with two differences. First, a node's shards
+//! share their messages. Second, the request is not a heartbeat, so it changes no state in raft-rs, and heartbeats
+//! continue independently. The ReadIndex of raft-rs sends a heartbeat per shard and round, each with its own response,
+//! checks and `Ready` on both sides. That accounted for more than half of the cost of a read.
 //!
-//! Why it proves anything: a replica that leads in term T begins a round when its reads have come, and notes its commit
-//! index. A voter recognises it only while the voter's own term is T. Had a leader of a greater term been elected
-//! before the round began, a majority would have given it their votes, each synced before it left; a term never falls,
-//! a crash included, so that none of that majority could recognise T afterwards. Any majority that does has a voter in
-//! common with it. So when the round began there was no later leader, and everything that was committed by then is at
-//! or below the commit index that was noted, since the leader had committed an entry of its own term. The voter's
-//! *present* term need not be synced for this, only the votes, which are; so an answer waits for no disk, as that to a
-//! heartbeat does not.
+//! Why this is safe: a leader in term T starts a round after its reads have arrived, and records its commit index. A
+//! voter only confirms the leader while the voter's own term is T. Suppose that a leader with a higher term had been
+//! elected before the round started. Then a quorum would have voted for it, and each vote was synced before it was
+//! sent. Terms never decrease, even across a crash, so no member of that quorum could confirm T afterwards. But any
+//! quorum that confirms T shares a voter with that quorum. Hence there was no later leader when the round started.
+//! Since the leader had already committed an entry in its own term, everything committed by then is at or below the
+//! recorded commit index. This argument only requires votes to be synced, and not the voter's *current* term, so a
+//! response never waits for the disk, just like a heartbeat response.
 //!
-//! Invariant: an answer counts for the round that it names and for all before it, never for a later one. Rounds have
-//! numbers that only rise, within one start of the node, and carry the start's random number: an answer that comes
-//! late, or twice, or after a crash proves nothing new.
+//! Invariant: a response counts for the round that it names and all earlier rounds, but never for a later one. Round
+//! numbers only increase within one run of the node, and each round carries the run's random id. A response that is
+//! delayed, duplicated, or received after a restart therefore confirms nothing new.
 //!
-//! *Left out*: rounds keep no follower from campaigning, and depose no leader that hears from no majority. raft's own
-//! heartbeats do that. Only with read leases is an answer also a promise to elect no other leader for a while.
+//! *Not handled here*: rounds don't prevent followers from campaigning, and don't make a leader step down when it loses
+//! contact with a quorum. The heartbeats of raft-rs do that. Only with read leases is a response also a promise not to
+//! elect another leader for a while.
 
 use std::collections::BTreeMap;
 
@@ -30,20 +31,22 @@ use super::{
 };
 use crate::model::types::{NodeId, Time};
 
-/// A list of claims begins with room for so many.
+/// Initial capacity of the list of leadership claims for one peer.
 const USUAL_CLAIMS: usize = 16;
 
-/// The claims that one turn sends to the peers.
+/// Collects the leadership claims that a node's shards need confirmed in one turn, and sends them to each peer as a
+/// single round of batched ReadIndex.
 #[derive(Debug)]
 pub(crate) struct LeadershipRounds {
     run: u64,
-    /// The last round that was sent.
+    /// The number of the last round that was sent.
     sent: u64,
-    /// The claims of the next round, for each peer.
+    /// The leadership claims to send in the next round, grouped by peer.
     claims: BTreeMap<NodeId, Vec<ClaimedLeadership>>,
-    /// The end of the node's last pause, on its steady clock. Rounds that began earlier give no lease.
+    /// The time at which the node last resumed from a process pause, on its steady clock. Rounds that started earlier
+    /// grant no read lease.
     awake_since: Time,
-    /// The number of reads and probes that needed no round.
+    /// Number of reads and follower ReadIndex requests that were served under a lease, without a round.
     leased: u64,
 }
 
@@ -52,7 +55,7 @@ impl LeadershipRounds {
         Self { run, sent: 0, claims: BTreeMap::new(), awake_since: Time(0), leased: 0 }
     }
 
-    /// Notes that the node has stood still until this time of its steady clock.
+    /// Records that the node's process was paused until the given time on its steady clock.
     pub(crate) fn record_pause(&mut self, until: Time) {
         self.awake_since = until;
     }
@@ -69,13 +72,13 @@ impl LeadershipRounds {
         self.leased
     }
 
-    /// The number of the round that is sent at the end of this turn, if any replica needs one.
+    /// Returns the number of the round that will be sent at the end of this turn, if any replica needs one.
     pub(crate) fn next(&self) -> u64 {
         self.sent + 1
     }
 
-    /// Adds a claim for a peer to that round. If a replica resends a round and begins another in one turn, its claim is
-    /// sent once.
+    /// Adds a leadership claim for peer `of` to confirm in the next round. If a replica both retries a round and starts
+    /// a new one in the same turn, its claim is only sent once.
     pub(crate) fn add_claim(&mut self, of: NodeId, leadership: ClaimedLeadership) {
         let claims = self.claims.entry(of).or_insert_with(|| Vec::with_capacity(USUAL_CLAIMS));
         if claims.last() != Some(&leadership) {
@@ -83,17 +86,17 @@ impl LeadershipRounds {
         }
     }
 
-    /// Whether a round was begun since this start of the node.
+    /// Returns whether the round belongs to the node's current run, rather than to one before a restart.
     pub(crate) fn is_from_this_run(&self, round: LeadershipRound) -> bool {
         round.run == self.run
     }
 
-    /// Whether a round of this start was sent.
+    /// Returns whether the given round of the current run was already sent.
     pub(crate) fn was_sent(&self, round: LeadershipRound) -> bool {
         round.number <= self.sent
     }
 
-    /// Sends the round, if any replica needs one.
+    /// Sends the pending leadership claims as a new round. Does nothing if there are none.
     pub(crate) fn emit(&mut self, outputs: &mut Vec<Output>) {
         if self.claims.is_empty() {
             return;

@@ -1,150 +1,170 @@
-//! The settings of a node, with defaults that work for most. Times are in ticks of the logical clock unless stated
-//! otherwise.
+//! A node's settings, with defaults that suit most deployments. Durations are in ticks of the logical clock unless
+//! stated otherwise.
 
 use crate::{model::level::Level, state::sessions::SessionBounds, storage::log::record::BLOCK_BYTES_MAX};
 
-/// The default of [`Settings::move_bytes_per_second`].
+/// The default value of [`Settings::move_bytes_per_second`].
 pub(crate) const MOVE_BYTES_PER_SECOND_DEFAULT: u64 = 32 * 1024 * 1024;
 
-/// Settings of one node. All nodes of a cluster should have the same timing.
+/// The timeouts and resource limits of one node. All nodes in a cluster should use the same timing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Length of a tick in microseconds. Only used to convert a read's age and a request's deadline.
+    /// Length of a tick in microseconds, used to convert between ticks and clock time.
     pub tick_micros: u64,
-    /// Time between two heartbeats of a leader.
+    /// Interval between a leader's heartbeats, in ticks.
     pub heartbeat_ticks: u64,
-    /// Election timeout. A follower that has heard from no leader campaigns after a random time between this and twice
-    /// as long.
+    /// The election timeout, in ticks. A follower that has no contact with a leader campaigns after a random delay
+    /// between one and two times this value.
     pub election_ticks: u64,
-    /// Whether leaders answer reads without a round while a majority has promised not to elect another, and whether
-    /// this node makes such promises. Reads are then only right while no node's clock runs 1.5 times as fast as
-    /// another's.
+    /// Whether to use read leases. If enabled, this node's leaders serve reads without a ReadIndex round while a quorum
+    /// has promised not to elect another leader, and this node makes such promises to other leaders. Reads are then
+    /// only correct as long as no node's clock runs 1.5 times as fast as another's.
     pub read_lease: bool,
-    /// Time for which a shard's preferred leader must have been healthy and caught up before the leadership is handed
-    /// over to it.
+    /// Number of ticks for which a shard's preferred leader must have been healthy and caught up before leadership is
+    /// transferred to it.
     pub hand_over_ticks: u64,
-    /// Shortest time between two such transfers of one shard.
+    /// Minimum number of ticks between two transfers of a shard's leadership to its preferred leader.
     pub hand_over_pause_ticks: u64,
-    /// Time after which a shard with writes gets a checkpoint, even if no other bound requests one.
+    /// Number of ticks after which a shard that has received writes takes a checkpoint, even if no size threshold has
+    /// triggered one.
     pub checkpoint_ticks: u64,
-    /// A checkpoint is due once this share of `active_bytes_max` or `kept_bytes_max` is used, in percent. With a higher
-    /// value, a key that is overwritten often is written to files and key index less often. With a lower value, log and
-    /// memory are freed sooner. Twelve shards with even loads should stay below `kept_node_bytes_max` and half of
-    /// `tables_bytes_max`, since beyond these checkpoints are due in any case. Shards vary the share by up to a fifth.
+    /// Percentage of `active_bytes_max` or `kept_bytes_max` at which a shard takes a checkpoint. Each shard varies this
+    /// threshold by up to a fifth.
+    ///
+    /// With a higher value, frequently overwritten keys are written to files and the key index less often. With a lower
+    /// value, WAL space and memory are freed sooner. Twelve evenly loaded shards should stay below
+    /// `kept_node_bytes_max` and half of `tables_bytes_max`, since exceeding those triggers checkpoints regardless of
+    /// this setting.
     pub checkpoint_percent: usize,
-    /// Bytes of a shard's active memtable. Beyond it, a checkpoint waits only a few ticks for a mark.
+    /// Soft limit on the size of a shard's active memtable, in bytes. Above it, a checkpoint waits only a few ticks for
+    /// a checkpoint mark.
     pub active_bytes_max: usize,
-    /// Bytes of the active and frozen memtables of all shards together. Beyond it, writes are refused and appends wait.
+    /// Maximum total size of all shards' active and frozen memtables, in bytes. Above it, writes are rejected and
+    /// appends are delayed.
     pub tables_bytes_max: usize,
-    /// Bytes of entries that are kept in memory behind a shard's checkpoint, for followers that lag.
+    /// Maximum size in bytes of the already checkpointed log entries that a shard retains in memory for lagging
+    /// followers.
     pub kept_bytes_max: usize,
-    /// The same for all shards of the node together.
+    /// Maximum total size in bytes of the log entries that all of the node's shards retain in memory.
     pub kept_node_bytes_max: usize,
-    /// Bytes of entries that one turn applies for all shards together. Beyond it, each shard applies one more entry,
-    /// and the others wait for the next turn. After a start or a long absence there may be hundreds of MiB of entries,
-    /// and ticks must not wait for them.
+    /// Soft limit on the bytes of log entries that one event loop turn applies across all shards. Above it, each shard
+    /// applies one more entry, and the remaining entries wait for the next turn. After a restart or a long outage there
+    /// may be hundreds of MiB to apply, which must not delay ticks.
     pub apply_bytes_max: usize,
-    /// Bytes of values that one turn reads for its answers, for all shards together. Beyond it, reads are refused as
-    /// overloaded. Small requests may read large values, and all answers of a turn are in memory at once.
+    /// Maximum bytes of values that one event loop turn reads for responses, across all shards. Above it, reads are
+    /// rejected as overloaded. This bounds memory, since small requests can read large values and all of a turn's
+    /// responses are in memory at the same time.
     pub answer_bytes_max: usize,
-    /// Bytes of a shard's entries that are proposed but not committed yet.
+    /// Maximum total size of a shard's proposed but uncommitted log entries, in bytes.
     pub uncommitted_bytes_max: usize,
-    /// Number of a shard's async writes that are acknowledged but not committed yet.
+    /// Maximum number of async writes per shard that are acknowledged but not yet committed.
     pub async_commands_max: usize,
-    /// Bytes of these writes.
+    /// Maximum total size of a shard's acknowledged but uncommitted async writes, in bytes.
     pub async_bytes_max: usize,
-    /// Longest time for which they may be uncommitted, in microseconds of the node's clock. If the clock steps back by
-    /// less than the time since the last turn, the node can't notice, and the time is longer by that much. The two
-    /// bounds above hold whatever the clock does.
+    /// Maximum time for which acknowledged async writes may remain uncommitted, in microseconds on the node's clock. If
+    /// the clock steps back by less than the time since the last turn, the node can't detect it, and the window is
+    /// extended by that amount. `async_commands_max` and `async_bytes_max` hold regardless of the clock.
     pub async_micros_max: u64,
-    /// Number of a shard's requests that wait for their answer. Further ones are refused.
+    /// Maximum number of requests per shard that are waiting for a response. Additional requests are rejected.
     pub waiting_requests_max: usize,
-    /// The bounds of a shard's memory of its clients' sessions. They must be the same for all replicas of a shard, so
-    /// they are constants that no configuration sets. Only simulations use others.
+    /// The limits on each shard's client sessions. They must be identical on all replicas of a shard, so they are not
+    /// configurable. Only simulations use values other than the defaults.
     pub session_bounds: SessionBounds,
-    /// Bytes of records in one block of the log; at most [`crate::storage::log::record::BLOCK_BYTES_MAX`], and well
-    /// below the size of a segment.
+    /// Maximum total size of the records in one WAL block, in bytes. It must not exceed
+    /// [`crate::storage::log::record::BLOCK_BYTES_MAX`], and must be well below the segment size.
     pub block_bytes_max: usize,
-    /// Bytes of the log's segments beyond which client writes are refused, until checkpoints have freed some.
+    /// Total size of the WAL's segments, in bytes, above which client writes are rejected until checkpoints free some
+    /// segments.
     pub log_bytes_max: u64,
-    /// Free bytes on the disk below which puts are refused. Deletes are refused below half of it.
+    /// Free disk space in bytes below which puts are rejected. Deletes are rejected below half of this value.
     pub disk_reserve_bytes: u64,
-    /// Time after which a stream of files that has not ended is given up. See [`Settings::stream_ticks`].
+    /// Timeout in ticks after which an unfinished Raft snapshot transfer is aborted. See [`Settings::stream_ticks`].
     pub stream_ticks_max: u64,
-    /// Time for which all nodes must have run a build of a new level before the cluster's level is raised, if one of
-    /// them was older before. Until then a node can go back to the older build.
+    /// Number of ticks for which all nodes must have been running a build that supports a new feature level before the
+    /// cluster's level is raised, if any of them ran an older build before. Until then, a node can be rolled back to
+    /// the older build.
     pub raise_ticks: u64,
-    /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew
-    /// on other nodes.
+    /// Length in ticks of one failure detection interval, nominally a minute, for which each node counts as either
+    /// responsive or unresponsive. By default, a node's replicas are rebuilt on other nodes after ten unresponsive
+    /// minutes within an hour.
     pub silence_ticks: u64,
-    /// Bytes of files that the node sends to new replicas in a second, and that each of its own new replicas verifies;
-    /// 0 for no limit. It never holds up a voter that lags.
+    /// Rate limit for replica moves in bytes per second, or 0 for no limit. It applies to the files that the node sends
+    /// to new replicas, and to the verification of files by each of its own new replicas. Catching up a lagging voter
+    /// is never throttled.
     pub move_bytes_per_second: u64,
-    /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its
-    /// own value, as with the next two.
+    /// Size of a shard's keys and values, in bytes, above which the shard is split, or 0 to never split by size. The
+    /// value on the meta shard's leader is the one that applies, as with `shards_per_node` and `shards_max`.
     pub split_bytes: u64,
-    /// A cluster with more nodes than at its founding splits shards until it has so many for each node.
+    /// Target number of shards per node. A cluster that has grown since its bootstrap splits shards until it reaches
+    /// this number.
     pub shards_per_node: usize,
-    /// With so many shards the cluster splits no more by itself. Only simulations set it.
+    /// Number of shards at which the cluster stops splitting automatically. Only simulations change the default.
     pub shards_max: usize,
-    /// Bytes of recent changes that the node keeps for watches, for all shards together. Most are shared with the log.
+    /// Maximum size in bytes of the recent changes that the node retains for watches, across all shards. Most of this
+    /// memory is shared with Raft log entries.
     pub watch_history_bytes: usize,
-    /// The newest level that this build understands. Only simulations of older builds set another than the default.
+    /// The highest feature level that this build supports. Only simulations of older builds change the default.
     pub level: Level,
 }
 
-/// Lower limit for reduced bounds, so that entries and answers with the longest value still fit.
+/// Minimum value in bytes to which a memory limit can be scaled down, so that log entries and responses with a
+/// maximum-size value still fit.
 const SHRUNK_BYTES_MIN: usize = 2 * 1024 * 1024;
 
-/// The default of [`Settings::active_bytes_max`] and of [`Settings::kept_bytes_max`].
+/// The default value of both [`Settings::active_bytes_max`] and [`Settings::kept_bytes_max`].
 const SHARD_BYTES_DEFAULT: usize = 16 * 1024 * 1024;
 
 impl Settings {
-    /// Bytes of a shard's entries since its last checkpoint, beyond which the next waits only a few ticks for a mark.
-    /// It takes more log to fill a memtable that is larger than usual.
+    /// Returns the size in bytes of a shard's log since its last checkpoint above which the next checkpoint waits only
+    /// a few ticks for a checkpoint mark. The threshold is higher if the memtable limit exceeds its default, since it
+    /// takes more log to fill a larger memtable.
     pub(crate) fn checkpoint_log_bytes_max(&self) -> usize {
         self.kept_bytes_max.saturating_add(self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT))
     }
 
-    /// Most bytes of the sessions of all shards of a node: 256 MiB.
+    /// Returns the maximum total size in bytes of the sessions of all shards on a node: 16 times the per-shard limit,
+    /// which is 256 MiB.
     pub(crate) fn node_sessions_bytes_max(&self) -> usize {
         self.session_bounds.bytes_max.saturating_mul(16)
     }
 
-    /// The longest read lease of this node's leaders: half an election timeout, or 0 without leases.
+    /// Returns the maximum duration of a read lease for this node's leaders, in microseconds: half an election timeout,
+    /// or 0 if leases are disabled.
     #[must_use]
     pub fn lease_micros(&self) -> u64 {
         if self.read_lease { self.tick_micros.saturating_mul(self.election_ticks) / 2 } else { 0 }
     }
 
-    /// The time for which a replica helps to elect nobody after it has recognised its leader: one and a half leases.
-    /// That is less than an election timeout, so that the election after a leader's death does not wait for it.
+    /// Returns how long a replica refuses to help elect another leader after confirming its current one, in
+    /// microseconds: 1.5 times the lease duration. This is shorter than an election timeout, so it does not delay the
+    /// election after a leader fails.
     #[must_use]
     pub fn promise_micros(&self) -> u64 {
         self.lease_micros() / 2 * 3
     }
 
-    /// The lease that a peer's promise of this length allows.
+    /// Returns the duration in microseconds of the read lease that a peer's promise of `promise_micros` allows.
     pub(crate) fn lease_micros_for(&self, promise_micros: u64) -> u64 {
-        // The margin covers a peer whose clock runs up to 1.5 times as fast as this node's.
+        // The margin allows for a peer whose clock runs up to 1.5 times as fast as this node's.
         self.lease_micros().min(promise_micros / 3 * 2)
     }
 
-    /// The longest time of a stream. A later stream resumes the files, but not their verification. So that may take ten
-    /// times as long: otherwise each attempt for a large shard could end at the same point.
+    /// Returns the timeout of a Raft snapshot transfer, in ticks. A retried transfer resumes downloading the files, but
+    /// has to restart their verification. Verification therefore gets ten times as long, since every attempt for a
+    /// large shard could otherwise time out at the same point.
     #[must_use]
     pub fn stream_ticks(&self, is_verifying: bool) -> u64 {
         self.stream_ticks_max.saturating_mul(if is_verifying { 10 } else { 1 })
     }
 
-    /// The share of a tick in `move_bytes_per_second`.
+    /// Returns the replica move rate limit (`move_bytes_per_second`) in bytes per tick.
     pub(crate) fn move_bytes_per_tick(&self) -> u64 {
         self.move_bytes_per_second.saturating_mul(self.tick_micros).div_ceil(1_000_000)
     }
 
-    /// Settings for a node with less memory: each bound on memory is reduced to this many thousandths of its default.
-    /// Bounds that were set to another value stay as they are. So do those of sessions, which must be the same for all
-    /// replicas of a shard.
+    /// Scales the settings down for a node with less memory, reducing each memory limit to `thousandths / 1000` of its
+    /// default. Limits that were already set to a non-default value are left unchanged. So are the session limits,
+    /// which must be identical on all replicas of a shard.
     #[must_use]
     pub fn shrunk_to(self, thousandths: usize) -> Self {
         let usual = Self::default();
@@ -165,7 +185,7 @@ impl Settings {
     }
 }
 
-/// Reduces a bound to this many thousandths, at most to all of it.
+/// Scales a size limit to `thousandths / 1000` of its value. The result never exceeds `bytes`.
 #[must_use]
 pub fn shrunk_bytes(bytes: usize, thousandths: usize) -> usize {
     bytes - bytes / 1_000 * 1_000_usize.saturating_sub(thousandths)

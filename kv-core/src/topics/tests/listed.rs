@@ -1,4 +1,4 @@
-//! The rules of level 5: a message stays listed while it waits for a retry.
+//! Tests of topic behaviour at level 5, where a message stays listed while it waits for a retry.
 
 use super::{
     timers::{HOUR, offsets, seconds},
@@ -6,9 +6,9 @@ use super::{
 };
 use crate::topics::listing::HEAD_RANGES_MAX;
 
-/// The first offset of the scattered queues, which so reach over two pages.
+/// The first offset of the queues built by `Shard::scattered`, chosen so that their messages span two pages.
 const FIRST: u64 = 7_000;
-/// The levels at which the retries of a test begin. Level 5 takes over from both.
+/// The feature levels at which a test's retries are created. Level 5 has to handle retries from both.
 const ORIGINS: [Level; 2] = [Level::TOPIC_TIMERS, Level::LISTED_RETRIES];
 
 impl Shard {
@@ -16,7 +16,8 @@ impl Shard {
         Self { level: Level::LISTED_RETRIES, ..Self::new(limits) }
     }
 
-    /// A queue at level 5 whose group `old` has done every other message, and postponed the rest. Returns their offsets.
+    /// Builds a queue in which group `old` acknowledged every other message and postponed the rest at level `origin`,
+    /// and then raises it to level 5. Returns the shard and the postponed offsets.
     fn scattered(origin: Level, limits: Limits) -> (Self, Vec<u64>) {
         let mut shard = Self { level: origin, ..Self::new(limits) };
         shard.put(partition().head().clone(), Value::new(Head { next: FIRST, ..shard.head() }.encode()).unwrap());
@@ -32,7 +33,7 @@ impl Shard {
         (shard, (FIRST..FIRST + 2_000).step_by(2).collect())
     }
 
-    /// Runs an action and the sweep after it, and returns its count.
+    /// Runs an action, completes any sweep that it starts, and returns the count from the action's result.
     fn run_and_sweep(&mut self, action: TopicAction) -> u32 {
         let Ok(TopicResult::Done { count, .. }) = self.run(action) else { panic!("it is refused") };
         while self.head().needs_sweep {
@@ -41,7 +42,8 @@ impl Shard {
         count
     }
 
-    /// The offsets of the keys, after a check that the head is small, and that every client counts them right.
+    /// Returns the offsets of the stored message keys. Also asserts that the head stays small, and that the totals
+    /// which clients compute are correct.
     fn stored(&self) -> Vec<u64> {
         let keys = self.entries.keys().filter_map(|key| Partition::of_message(key.as_bytes()));
         let stored: Vec<_> = keys.map(|(_, offset)| offset).collect();

@@ -1,4 +1,5 @@
-//! The rules on a plain map of keys: here those of level 3, in [`timers`] those of 4, and in [`listed`] those of 5.
+//! Tests of the topic logic on a plain key-value map. This file covers level 3, [`timers`] covers level 4, and
+//! [`listed`] covers level 5.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +76,7 @@ impl Shard {
         Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next(), level: self.level }
     }
 
-    /// The keys that a replica fetches for an entry with these commands.
+    /// Returns the keys that a replica would prefetch for a log entry with these commands.
     fn prefetch(&self, actions: &[TopicAction]) -> BTreeSet<Key> {
         let actions: Vec<_> = actions.iter().collect();
         let mut prefetched = BTreeSet::new();
@@ -86,7 +87,7 @@ impl Shard {
         prefetched
     }
 
-    /// Runs the commands of one entry, which may read only these keys.
+    /// Runs the commands of one log entry, asserting that they only read keys in `prefetched`.
     fn run_with(&mut self, prefetched: &BTreeSet<Key>, actions: impl IntoIterator<Item = TopicAction>) {
         for action in actions {
             let plan =
@@ -98,7 +99,8 @@ impl Shard {
         }
     }
 
-    /// Also checks the encodings, and that all lookups were prefetched.
+    /// Runs one command and applies its writes. Also checks that the command and its result survive an encoding round
+    /// trip, and that every key it reads was prefetched.
     fn run(&mut self, action: TopicAction) -> Result<TopicResult, Refusal> {
         let command = TopicCommand { partition: partition(), topic_id: 7, action };
         let mut bytes = Vec::new();
@@ -153,7 +155,8 @@ impl Shard {
         Head::decode(self.entries[partition().head()].clone()).unwrap()
     }
 
-    /// The offsets of the keys, after a check that the head tells the same.
+    /// Returns the offsets of the stored message keys, after asserting that the head's offsets and byte count match
+    /// them.
     fn messages(&self) -> Vec<u64> {
         let sized = |(key, entry): (&Key, &Entry)| {
             Some((Partition::of_message(key.as_bytes())?.1, entry.value.as_bytes().len() as u64))

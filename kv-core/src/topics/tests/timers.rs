@@ -1,4 +1,5 @@
-//! The rules of level 4: delays, retries, deduplication, order and tending.
+//! Tests of the topic features added at level 4: delayed messages, retries, deduplication, ordering and administrative
+//! commands.
 
 use super::*;
 
@@ -17,7 +18,8 @@ impl Shard {
         Self { level: Level::TOPIC_TIMERS, ..Self::new(limits) }
     }
 
-    /// Lets time pass, and expires the keys that are due as a shard does. Also checks that all lookups were prefetched.
+    /// Advances the clock and expires the keys that are due, as a real shard would. Also checks that every key read was
+    /// prefetched.
     pub(super) fn pass(&mut self, seconds: u64) {
         self.seconds += seconds;
         let now = 1_000 * self.seconds;
@@ -60,7 +62,7 @@ impl Shard {
         self.run(TopicAction::Fail(name(group), deliveries, failure)).unwrap();
     }
 
-    /// Publishes so many full batches, and lets a group postpone each by an hour.
+    /// Publishes `batches` full batches of messages, each of which `group` claims and postpones by an hour.
     pub(super) fn postpone(&mut self, group: &str, batches: usize) {
         for _ in 0..batches {
             self.append(128, 1).unwrap();
@@ -69,7 +71,7 @@ impl Shard {
         }
     }
 
-    /// Settles all that a group can claim, and returns the offsets.
+    /// Claims and acknowledges all messages available to a group, and returns their offsets.
     pub(super) fn drain(&mut self, group: &str) -> Vec<u64> {
         let mut all = Vec::new();
         loop {
@@ -86,7 +88,7 @@ impl Shard {
         Extra::of_topic(7, self.entries.get(&partition().extra()).cloned()).unwrap()
     }
 
-    /// The number of keys that belong to single messages.
+    /// Returns the number of per-message keys: messages, timers, return queue entries and pins.
     pub(super) fn message_keys(&self) -> usize {
         let kinds = self.entries.keys().map(|key| Partition::of_key(key.as_bytes()).unwrap().1);
         kinds.filter(|kind| matches!(kind, KeyKind::Message(_) | KeyKind::Slot(_) | KeyKind::Pin(_))).count()
@@ -129,7 +131,7 @@ fn retries_and_new_messages_take_turns_from_level_4_on() {
         shard.claim("g", 2);
         shard.seconds = 1;
 
-        // Only the first two fail, and each attempt takes half a pause.
+        // Only the first two messages fail, and each attempt takes half of the retry delay.
         let taken = [0, 1, 0, 1, 0, 1].map(|passed| {
             let claimed = shard.claim("g", 1);
             let offset = offsets(&claimed)[0];

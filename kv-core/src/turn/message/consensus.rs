@@ -1,5 +1,5 @@
-//! The messages of a shard's Raft group. They have all fields of raft-rs's own, but only the kinds that leave a
-//! process.
+//! The messages of a shard's Raft group. They mirror all fields of the raft-rs message type, but only include the
+//! message kinds that are sent between processes.
 
 use bytes::Bytes;
 
@@ -11,71 +11,76 @@ use crate::{
     storage::log::record::LogEntry,
 };
 
-/// A raft message between replicas, with all fields of raft's own type.
+/// A Raft message between replicas, with the same fields as the raft-rs `Message` type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftMessage {
-    /// Its kind.
+    /// The type of the Raft message.
     pub kind: RaftMessageKind,
-    /// The replica that it is for.
+    /// The replica that the message is addressed to.
     pub to: ReplicaId,
-    /// The replica that sends it.
+    /// The replica that sent the message.
     pub from: ReplicaId,
-    /// The sender's term, or the term of a requested vote.
+    /// The sender's term or, in a vote request, the term for which the vote is requested.
     pub term: Term,
-    /// The term of the entry at `index`.
+    /// The term of the log entry at `index`.
     pub log_term: Term,
-    /// The index before `entries`, the acknowledged index, or the last index of a candidate.
+    /// In an append, the index just before `entries`. In an append response, the acknowledged index. In a vote request,
+    /// the candidate's last index.
     pub index: LogIndex,
-    /// Entries to append.
+    /// The log entries to append.
     pub entries: Vec<LogEntry>,
     /// The sender's commit index.
     pub commit: LogIndex,
-    /// The term of the entry at `commit`.
+    /// The term of the log entry at `commit`.
     pub commit_term: Term,
-    /// With a snapshot: its position. Boxed, since messages are moved often and few have it.
+    /// The snapshot's metadata, if this is a snapshot message. It is boxed because messages are moved often and few
+    /// have it.
     pub snapshot: Option<Box<SnapshotMark>>,
-    /// The least index that a requested snapshot must reach; 0 for none.
+    /// The minimum index of the snapshot that the sender requests, or 0 if it requests none.
     pub request_snapshot: LogIndex,
-    /// Whether the request is refused.
+    /// In a response, whether the request was rejected.
     pub reject: bool,
-    /// With a refusal: the index up to which the logs may agree.
+    /// In a rejected append's response, the highest index up to which the two logs may match.
     pub reject_hint: LogIndex,
-    /// Additional bytes of heartbeats and campaigns.
+    /// Opaque context bytes attached to heartbeats and vote requests.
     pub context: Bytes,
-    /// The candidate's priority.
+    /// The candidate's election priority.
     pub priority: i64,
-    /// Whether this append takes the bulk connection however short it is. Only the sender needs that, so it is not sent.
+    /// Whether this append must use the bulk connection regardless of its size, to stay behind an earlier large append.
+    /// Only the sender needs this flag, so it is not transmitted.
     pub follows_large_append: bool,
 }
 
 impl RaftMessage {
-    /// Number of bytes of its entries, with an estimate of the overhead of each.
+    /// Returns the size of the message's log entries in bytes, including an estimated overhead per entry.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         self.entries.iter().map(|entry| 32 + entry.data.len() + entry.context.len()).sum()
     }
 }
 
-/// A heartbeat or its answer, without any other content. A replica at rest sends and receives only these.
+/// A compact form of a Raft heartbeat or heartbeat response that has no other content. A quiescent replica sends and
+/// receives only these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Whether it is an answer.
+    /// Whether this is a heartbeat response rather than a heartbeat.
     pub is_response: bool,
-    /// The replica that it is for.
+    /// The replica that the heartbeat is addressed to.
     pub to: ReplicaId,
-    /// The replica that sends it.
+    /// The replica that sent the heartbeat.
     pub from: ReplicaId,
-    /// The sender's term.
+    /// The sender's current Raft term.
     pub term: Term,
     /// The sender's commit index.
     pub commit: LogIndex,
 }
 
 impl Heartbeat {
-    /// Converts a message; `None` if it is of another kind, or has other content.
+    /// Converts a Raft message to the compact form. Returns `None` if it is not a heartbeat or heartbeat response, or
+    /// if it has any additional content.
     #[must_use]
     pub fn of(message: &RaftMessage) -> Option<Self> {
-        // This names all fields, so that a new one can't be forgotten.
+        // List all fields, so that adding a new one causes a compile error here.
         let RaftMessage {
             kind,
             to,
@@ -132,38 +137,38 @@ impl From<Heartbeat> for RaftMessage {
     }
 }
 
-/// The kinds of raft message that replicas send each other.
+/// The types of Raft message that replicas send to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RaftMessageKind {
-    /// Appends entries (MsgAppend).
+    /// A leader's request to append log entries (`MsgAppend`).
     Append,
-    /// Answers an append (MsgAppendResponse).
+    /// A follower's response to an append (`MsgAppendResponse`).
     AppendResponse,
-    /// Requests a vote (MsgRequestVote).
+    /// A candidate's request for a vote (`MsgRequestVote`).
     RequestVote,
-    /// Answers with a vote or a refusal (MsgRequestVoteResponse).
+    /// A response that grants or rejects a vote (`MsgRequestVoteResponse`).
     RequestVoteResponse,
-    /// Asks whether the receiver would vote for the sender (MsgRequestPreVote).
+    /// A pre-vote request, which asks whether the receiver would vote for the sender (`MsgRequestPreVote`).
     RequestPreVote,
-    /// Answers a pre-vote request (MsgRequestPreVoteResponse).
+    /// The response to a pre-vote request (`MsgRequestPreVoteResponse`).
     RequestPreVoteResponse,
-    /// A snapshot, whose files come in a stream of their own (MsgSnapshot).
+    /// A Raft snapshot (`MsgSnapshot`). Its files are transferred in a separate stream.
     Snapshot,
-    /// A heartbeat (MsgHeartbeat).
+    /// A leader's heartbeat (`MsgHeartbeat`).
     Heartbeat,
-    /// Answers a heartbeat (MsgHeartbeatResponse).
+    /// A follower's response to a heartbeat (`MsgHeartbeatResponse`).
     HeartbeatResponse,
-    /// Asks the receiver to campaign at once (MsgTimeoutNow).
+    /// Asks the receiver to start an election immediately, as part of a leadership transfer (`MsgTimeoutNow`).
     TimeoutNow,
 }
 
-/// The position of a snapshot in the log.
+/// The metadata of a Raft snapshot: its position in the log and the configuration at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMark {
-    /// The last index that the snapshot covers.
+    /// The index of the last log entry that the snapshot covers.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the last log entry that the snapshot covers.
     pub term: Term,
-    /// The configuration at that index.
+    /// The Raft configuration as of the snapshot's index.
     pub configuration: Configuration,
 }

@@ -1,13 +1,13 @@
-//! The messages between nodes, in the core's own types.
+//! The messages exchanged between nodes, in the core's own types.
 //!
-//! The shell converts these to the messages of the network protocol and back. Only the module `consensus` uses raft's
-//! own types. Messages that raft uses within one process (proposals, ReadIndex, leader transfers, unreachable reports)
-//! do not exist here, so that a peer can't send them.
+//! The server converts these to and from the network protocol. Only the `consensus` module uses the raft-rs types.
+//! Messages that raft-rs only uses within a process (proposals, ReadIndex, leadership transfer requests and unreachable
+//! reports) have no representation here, so a peer can't send them.
 //!
-//! Invariant: everything that a peer can request has a bound. A stream runs [`PIECES_AHEAD_MAX`] pieces ahead, and a
-//! replica stages one offer at a time. A question names at most [`LEADERSHIPS_MAX`] shards, a batch has at most
-//! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX) commands, and a configuration at most
-//! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of a kind.
+//! Invariant: everything that a peer can request is bounded. A snapshot stream runs at most [`PIECES_AHEAD_MAX`] chunks
+//! ahead, and a replica stages one offered snapshot at a time. A leadership check lists at most [`LEADERSHIPS_MAX`]
+//! shards, a batch has at most [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX) commands, and a
+//! configuration has at most [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of each kind.
 
 mod consensus;
 mod cuts;
@@ -39,271 +39,285 @@ use crate::{
     },
 };
 
-/// A message from one node to another. Both are founded members of the same cluster.
+/// A message from one node to another. Both nodes are members of the same bootstrapped cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// A message of a shard's Raft group.
+    /// A message between two replicas of a shard's Raft group.
     Raft {
-        /// The shard.
+        /// The shard whose Raft group the message belongs to.
         shard: ShardId,
-        /// The message.
+        /// The Raft protocol message.
         message: RaftMessage,
     },
-    /// A replica asks the leader for an index that covers all writes that were acknowledged before this message.
+    /// A follower's ReadIndex request. It asks the leader for a log index that covers all writes acknowledged before
+    /// this message was sent.
     ReadProbe {
-        /// The shard.
+        /// The shard to be read.
         shard: ShardId,
-        /// The number of the probe, never reused by its node.
+        /// The id of this ReadIndex request, which the sending node never reuses.
         probe: u64,
-        /// Watches wait at the replica, so it wants to hear of each commit at once.
+        /// Whether watches are waiting on the sending replica, in which case the leader should notify it of each commit
+        /// immediately.
         is_watched: bool,
     },
-    /// The leader's answer. It has proved its leadership by a round that began after the probe came.
+    /// The leader's response to a ReadIndex request. The leader has confirmed its leadership in a round that started
+    /// after the request arrived.
     ReadProbeAnswer {
-        /// The shard.
+        /// The shard to be read.
         shard: ShardId,
-        /// The number of the probe.
+        /// The id of the ReadIndex request being answered.
         probe: u64,
-        /// The index to wait for; `None` if the node can't prove that it leads.
+        /// The log index that the follower must apply before it reads, or `None` if the sender could not confirm that
+        /// it is the leader.
         index: Option<LogIndex>,
     },
-    /// A node asks whether the receiver's replicas are still in the terms in which it leads them.
+    /// A batched leadership check for linearizable reads. It asks whether the receiver's replicas are still in the
+    /// terms in which the sender leads their shards.
     LeadershipAsk {
-        /// The round.
+        /// Identifies the round of leadership checks that this message belongs to.
         round: LeadershipRound,
-        /// The shards that the sender leads, each once; at most [`LEADERSHIPS_MAX`].
+        /// The shards whose leadership the sender wants confirmed, without duplicates. At most [`LEADERSHIPS_MAX`].
         leaderships: Vec<ClaimedLeadership>,
     },
-    /// Answers a [`PeerMessage::LeadershipAsk`]. It says nothing about shards that it does not name.
+    /// The response to a [`PeerMessage::LeadershipAsk`]. It implies nothing about shards that it does not list.
     LeadershipAnswer {
-        /// The round of the question.
+        /// The round of the leadership check being answered.
         round: LeadershipRound,
-        /// Shards whose replica on the sending node is still in the term of the question; at most [`LEADERSHIPS_MAX`].
+        /// The shards whose replica on the responding node is still in the leader's term. At most [`LEADERSHIPS_MAX`].
         shards: Vec<ShardId>,
-        /// For so long these replicas help to elect no other leader; 0 without read leases.
+        /// How long the listed replicas promise not to help elect another leader, in microseconds. It is 0 if read
+        /// leases are disabled.
         promise_micros: u64,
     },
-    /// Requests a checkpoint, on behalf of a replica that has no readable one.
+    /// Requests a copy of a checkpoint for a replica that has no readable checkpoint of its own.
     StateAsk {
-        /// The shard.
+        /// The shard whose checkpoint is requested.
         shard: ShardId,
-        /// The least index that is of use.
+        /// The lowest log index at which a checkpoint is useful to the requester.
         at_least: LogIndex,
-        /// The greatest index that is of use.
+        /// The highest log index at which a checkpoint is useful to the requester.
         at_most: LogIndex,
     },
-    /// Offers files. The receiver requests them piece by piece.
+    /// Starts a Raft snapshot transfer by offering a list of files. The receiver then requests them chunk by chunk.
     SnapshotOffer {
-        /// The shard.
+        /// The shard whose snapshot is offered.
         shard: ShardId,
-        /// The stream's number, never reused by its sender.
+        /// The id of the transfer's stream, which the sender never reuses.
         stream: u64,
-        /// The files.
+        /// The list of files that make up the snapshot.
         manifest: Manifest,
-        /// The raft message to handle once the files are verified (MsgSnapshot); `None` in answer to a
-        /// [`PeerMessage::StateAsk`].
+        /// The Raft message (`MsgSnapshot`) to handle once the files are verified, or `None` if the offer is a response
+        /// to [`PeerMessage::StateAsk`].
         message: Option<Box<RaftMessage>>,
     },
-    /// Requests a piece of a file.
+    /// Requests a chunk of a file in a Raft snapshot transfer.
     SnapshotWant {
-        /// The shard.
+        /// The shard whose snapshot is being transferred.
         shard: ShardId,
-        /// The stream.
+        /// The id of the transfer's stream, as given in the offer.
         stream: u64,
-        /// The number of the file in the manifest.
+        /// The index of the requested file in the snapshot's manifest.
         file: u32,
-        /// The offset of the piece in the file.
+        /// The byte offset of the requested chunk within the file.
         offset: u64,
-        /// So many further pieces of the file may follow without a request. Releases up to 0.1.1 allow and send none.
+        /// Number of additional chunks of the file that may be sent without being requested. Releases up to 0.1.1
+        /// neither allow nor send any.
         ahead: u32,
     },
-    /// A piece of a file.
+    /// A chunk of a file in a Raft snapshot transfer.
     SnapshotChunk {
-        /// The shard.
+        /// The shard whose snapshot is being transferred.
         shard: ShardId,
-        /// The stream.
+        /// The id of the transfer's stream, as given in the offer.
         stream: u64,
-        /// The number of the file in the manifest.
+        /// The index of the chunk's file in the snapshot's manifest.
         file: u32,
-        /// The offset of the piece in the file.
+        /// The byte offset of the chunk within the file.
         offset: u64,
-        /// The bytes; empty if the sender no longer has the file.
+        /// The chunk's data. Empty if the sender no longer has the file.
         bytes: Bytes,
     },
-    /// Ends a transfer: the receiver needs nothing more.
+    /// Sent by the receiver of a Raft snapshot to close the transfer when it needs no more data.
     SnapshotEnd {
-        /// The shard.
+        /// The shard whose snapshot was being transferred.
         shard: ShardId,
-        /// The stream.
+        /// The id of the transfer's stream, as given in the offer.
         stream: u64,
-        /// Whether all files arrived and were verified.
+        /// Whether all of the snapshot's files were received and verified.
         complete: bool,
     },
-    /// Digests of a replica's state at marks, sent to every other replica of the shard for comparison.
+    /// A replica's state digests at recent checkpoint marks, sent to all other replicas of the shard for comparison.
     Marks {
-        /// The shard.
+        /// The shard that the digests belong to.
         shard: ShardId,
-        /// The digests.
+        /// The sending replica's checkpoints and their digests.
         report: MarkReport,
     },
-    /// A replica's estimate of its shard's time. It needs level 3.
+    /// A replica's estimate of its shard's clock. Requires feature level 3.
     Time {
-        /// The shard.
+        /// The shard whose time is reported.
         shard: ShardId,
-        /// The estimate.
+        /// The sending replica's estimate of the shard time.
         report: TimeReport,
     },
-    /// Requests the map, if the receiver has a newer one.
+    /// Requests the shard map, if the receiver has a newer version than the sender.
     MapAsk {
-        /// The version of the sender's map.
+        /// The version of the shard map that the sender has.
         have: MapVersion,
     },
-    /// The sender's map.
+    /// A full copy of the sender's shard map.
     MapTell(ShardMap),
-    /// The sender's map, as its changes since the version that the receiver has asked with.
+    /// The sender's shard map, as a diff from the version that the receiver gave in its `MapAsk`.
     MapChanges(Box<MapChanges>),
-    /// Asks the leader of the meta shard to record the sender's addresses, zone and weight.
+    /// Asks the meta shard's leader to record the sender's addresses, zone and weight.
     DescribeNode(NodeDescription),
-    /// The leader of a shard's group tells the receiver to create a replica, which has an empty log.
+    /// Sent by a shard's leader to make the receiver create a new replica with an empty log.
     CreateReplica {
-        /// The shard.
+        /// The shard that the new replica belongs to.
         shard: ShardId,
-        /// The replica to create.
+        /// The id of the replica to create.
         replica: ReplicaId,
-        /// The group's configuration, which has it.
+        /// The Raft group's configuration, which includes the new replica.
         configuration: Configuration,
     },
-    /// Tells the leader of the meta shard a fact that it must record: [`ClusterCommand::ReportReplicas`] or
+    /// Reports a change for the meta shard's leader to record: either [`ClusterCommand::ReportReplicas`] or
     /// [`ClusterCommand::ReplicasDeleted`].
     ClusterTell(Box<ClusterCommand>),
-    /// Tells the leader of the meta shard which members the sender doesn't hear.
+    /// Reports to the meta shard's leader which cluster members the sender is receiving no messages from.
     Unheard {
-        /// The members.
+        /// The members that are unresponsive from the sender's point of view.
         nodes: Vec<NodeId>,
     },
-    /// Tells the leader of the meta shard the sender's room, and the sizes of the shards that it leads.
+    /// Reports the sender's free disk space, and the sizes of the shards that it leads, to the meta shard's leader.
     DiskUsage(DiskUsage),
-    /// Asks the leader of a shard to run a step of a transaction over shards. The sender need not hold the shard.
+    /// Asks a shard's leader to run a two-phase commit step of a cross-shard transaction. The sender does not need to
+    /// have a replica of the shard.
     Step {
-        /// The shard.
+        /// The shard that should run the step.
         shard: ShardId,
-        /// The number of the step, never used for another by its node.
+        /// An id that matches the step to its response. The sending node never reuses it for another step.
         number: u64,
-        /// The step.
+        /// The two-phase commit step to run.
         step: Box<Step>,
     },
-    /// Answers a [`PeerMessage::Step`].
+    /// The response to a [`PeerMessage::Step`].
     StepAnswer {
-        /// The number of the step.
+        /// The id of the step being answered.
         number: u64,
-        /// The result.
+        /// The step's outcome, or the reason why it failed.
         result: Box<Result<StepAnswer, StepFailure>>,
     },
-    /// A message of a cut, for a snapshot or a backup. It needs level 5.
+    /// A message of the protocol that takes a consistent cut for a read snapshot or a backup. Requires feature level 5.
     Cut(Box<CutMessage>),
-    /// Tells the version of the sender's table of users; 0 if it has none.
+    /// Announces the version of the sender's user table, or 0 if it has none.
     UsersVersion(u64),
-    /// Tells the cluster's settings, in answer to [`Self::DiskUsage`].
+    /// The cluster-wide settings, sent in response to [`Self::DiskUsage`].
     Settings(Box<ClusterSettings>),
-    /// Measures a round trip, and tells the receiver whether it is slow.
+    /// Measures the round-trip time to the receiver, and reports whether the sender considers the receiver slow.
     Ping(Ping),
-    /// Answers a [`PeerMessage::Ping`].
+    /// The response to a [`PeerMessage::Ping`].
     Pong(Pong),
-    /// Gives the table of users to a node with an older one.
+    /// Sends the user table to a node that has an older version.
     UsersTell {
-        /// The table of users.
+        /// The sender's copy of the user table.
         users: Arc<Users>,
-        /// Whether the sender has a replica of the meta shard that has caught up.
+        /// Whether the sender has an up-to-date replica of the meta shard.
         is_current: bool,
     },
 }
 
-/// A round in which a node proves that it still leads.
+/// Identifies one round of leadership checks (batched ReadIndex), in which a node confirms that it still leads its
+/// shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeadershipRound {
-    /// The random number of the sending node's start. Answers to a question from before a crash prove nothing after it.
+    /// The random id of the sending node's current run. It keeps responses to a check from before a restart from being
+    /// accepted afterwards.
     pub run: u64,
-    /// Grows with each round of that start.
+    /// The round's sequence number, which increases with each round within a run.
     pub number: u64,
 }
 
-/// A shard that the sender leads.
+/// A node's claim to be the leader of a shard, which it asks a peer to confirm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClaimedLeadership {
-    /// The shard.
+    /// The shard that the sender claims to lead.
     pub shard: ShardId,
-    /// The replica that is to recognise the sender.
+    /// The receiver's replica that should confirm the claim.
     pub replica: ReplicaId,
-    /// The term in which the sender leads.
+    /// The Raft term in which the sender is the leader.
     pub term: Term,
 }
 
-/// Most shards in one [`PeerMessage::LeadershipAsk`], and in its answer. A longer one is refused. A round with more
-/// shards takes several messages.
+/// Maximum number of shards in one [`PeerMessage::LeadershipAsk`] or its response. Larger messages are rejected, so a
+/// round with more shards is split across several messages.
 pub const LEADERSHIPS_MAX: usize = 4_096;
 
-/// A replica's report of its checkpoints. Reports may be lost, delayed or duplicated, since the digest at an index
-/// never changes.
+/// A replica's report of its recent checkpoints and their digests. Reports can safely be lost, delayed or duplicated,
+/// since the digest at a given index never changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MarkReport {
-    /// Grows with each report of one start of a node, so that older reports can be ignored.
+    /// A sequence number that increases with each report within one run of the node, so that outdated reports can be
+    /// ignored.
     pub number: u64,
-    /// Its newest durable checkpoints, ascending by index; at most [`REPORTED_MARKS_MAX`].
+    /// The replica's newest durable checkpoints, in ascending index order. At most [`REPORTED_MARKS_MAX`].
     pub checkpoints: Vec<MarkDigest>,
-    /// The last mark that it skipped because it was too busy; 0 for none.
+    /// The log index of the last checkpoint mark that the replica skipped because it was busy, or 0 if there is none.
     pub skipped: LogIndex,
-    /// Whether it needs a mark, which only the leader can propose.
+    /// Whether the replica needs a new checkpoint mark, which only the leader can propose.
     pub wants_mark: bool,
-    /// Whether it requests the receiver's report.
+    /// Whether the sender asks the receiver to respond with its own report.
     pub wants_answer: bool,
 }
 
-/// A replica's estimate of its shard's time. One that comes late is only lower than it could be.
+/// A replica's estimate of its shard's clock. A delayed report is harmless: its time is merely lower than it could be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeReport {
-    /// The time when it was sent.
+    /// The estimated shard time when the report was sent.
     pub time: LogTime,
-    /// The last index that the replica had applied.
+    /// The index of the last log entry that the sending replica had applied.
     pub applied: LogIndex,
-    /// Whether it requests the receiver's estimate.
+    /// Whether the sender asks the receiver to respond with its own estimate.
     pub wants_answer: bool,
 }
 
-/// The digest of a replica's state at an index.
+/// The digest of a replica's state at a checkpoint mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkDigest {
-    /// The index.
+    /// The log index of the checkpoint mark.
     pub index: LogIndex,
-    /// The digest of the state at that index.
+    /// The digest of the replica's state as of the mark.
     pub digest: Digest,
 }
 
-/// Most checkpoints in a [`MarkReport`]. A longer one is refused.
+/// Maximum number of checkpoints in a [`MarkReport`]. Larger reports are rejected.
 pub const REPORTED_MARKS_MAX: usize = 8;
 
-/// The file number of a [`PeerMessage::SnapshotWant`] that requests no data, and only keeps the stream alive.
+/// A special file number that turns a [`PeerMessage::SnapshotWant`] into a keepalive for the stream, which requests no
+/// data.
 pub const KEEP_STREAM: u32 = u32::MAX;
 
-/// Most pieces that are sent beyond the one that was requested; a receiver drops further ones. With 1 MiB under way, a
-/// stream reaches the default rate of moves up to a round trip of 30 ms.
+/// Maximum number of snapshot chunks that are sent ahead of the requested one. The receiver drops any beyond that. With
+/// 1 MiB in flight, a stream sustains the default replica move rate at round-trip times of up to 30 ms.
 pub const PIECES_AHEAD_MAX: u32 = 3;
 
-/// Appends with more bytes than this use the bulk connection, so that they don't delay heartbeats.
+/// Maximum size in bytes of an append on the main connection. Larger appends use the bulk connection, so that they
+/// don't delay heartbeats.
 pub const MAIN_LANE_BYTES_MAX: usize = 64 * 1024;
 
-/// The connection that a message uses. The order of messages is kept within a connection, not between them.
+/// One of the three connections to a peer. Message order is preserved within a connection, but not across connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Heartbeats, votes, acknowledgements, small appends and all other short messages.
+    /// The connection for heartbeats, votes, acknowledgements, small appends and all other small messages.
     Main,
-    /// Large appends and steps, and the small appends that must stay behind large ones.
+    /// The connection for large appends, two-phase commit steps and cut messages, and for small appends that must not
+    /// overtake large ones.
     Bulk,
-    /// Files.
+    /// The connection for Raft snapshot transfers.
     Snapshot,
 }
 
 impl PeerMessage {
-    /// The connection that the message uses.
+    /// Returns the connection on which this message is sent.
     #[must_use]
     pub fn lane(&self) -> Lane {
         match self {
@@ -322,7 +336,8 @@ impl PeerMessage {
         }
     }
 
-    /// The shard that the message is about; `None` for messages about the map or about several shards.
+    /// Returns the shard that the message is about, or `None` if it is not about exactly one shard, as with shard map
+    /// messages.
     #[must_use]
     pub fn shard(&self) -> Option<ShardId> {
         match self {
@@ -358,7 +373,7 @@ impl PeerMessage {
         }
     }
 
-    /// An estimate of its bytes on the network, and of those in memory beyond its own size.
+    /// Returns an estimate of the message's size in bytes, both on the network and on the heap.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
         64 + match self {

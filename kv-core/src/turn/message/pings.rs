@@ -1,23 +1,23 @@
-//! The messages by which nodes find a slow one among them. They need level 4.
+//! The ping messages with which nodes detect a slow peer. They require feature level 4.
 
 use std::fmt;
 
 use crate::model::types::Time;
 
-/// The way in which a node is slower than its partners.
+/// The reason why a node is considered slower than the peers that it shares shards with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlowReason {
-    /// Its syncs take long.
+    /// The node's disk syncs are slow.
     Disk,
-    /// Its answers come late, because it lacks CPU time or its network link is slow.
+    /// The node's responses are delayed, because it is short of CPU time or its network link is slow.
     Delay,
 }
 
 impl SlowReason {
-    /// All reasons.
+    /// All variants of `SlowReason`.
     pub const ALL: [Self; 2] = [Self::Disk, Self::Delay];
 
-    /// Its name in metrics and in the status.
+    /// Returns the name of the reason, as shown in metrics and in the cluster status.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -33,35 +33,38 @@ impl fmt::Display for SlowReason {
     }
 }
 
-/// Measures the round trip to a node with which the sender shares a shard.
+/// A periodic message to a node that shares a shard with the sender. It measures the round-trip time and carries health
+/// information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ping {
-    /// The time on the sender's steady clock.
+    /// The time at which the ping was sent, on the sender's steady clock.
     pub sent: Time,
-    /// The reason for which the sender finds the receiver slow, if it does.
+    /// The reason why the sender considers the receiver slow, or `None` if it doesn't.
     pub slow_reason: Option<SlowReason>,
-    /// Whether the sender should not lead.
+    /// Whether the sender is currently ineligible to lead shards.
     pub is_ineligible: bool,
-    /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
+    /// Number of bytes of delayed messages that the sender has disk space to accept from the receiver's leaders until
+    /// the next ping. Older builds don't send this.
     pub timer_bytes: Option<u64>,
-    /// Whether the sender hears all its other partners, and their logs take entries.
+    /// Whether all other peers that share shards with the sender are responsive and able to append log entries.
     pub has_healthy_partners: bool,
-    /// Whether the sender's log takes entries, even if it is unfit. An older build never says so.
+    /// Whether the sender can append log entries, even if it is ineligible to lead. Older builds never set this.
     pub takes_entries: bool,
 }
 
 impl Ping {
-    /// Whether the sender can be part of a majority that commits.
+    /// Returns whether the ping's sender can be part of a quorum that commits entries.
     pub(crate) fn is_healthy(self) -> bool {
         self.takes_entries || !self.is_ineligible
     }
 }
 
-/// Answers a [`Ping`].
+/// The response to a [`Ping`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pong {
-    /// The time of the ping.
+    /// The `sent` timestamp of the ping being answered, echoed back.
     pub sent: Time,
-    /// The length of the sender's last sync, or of the running one if that is longer; 0 without one in the last second.
+    /// The duration in microseconds of the responder's last WAL sync, or of its in-flight sync if that is longer. It is
+    /// 0 if there was no sync in the last second.
     pub sync_micros: u64,
 }

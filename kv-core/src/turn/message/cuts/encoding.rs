@@ -1,4 +1,4 @@
-//! The bytes of a [`CutMessage`]: numbers of 64 bits, bytes that choose a variant, and lists with their counts.
+//! The wire encoding of a [`CutMessage`]. It uses 64-bit numbers, one-byte variant tags, and count-prefixed lists.
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::model::{
 type Decoded<T> = Result<T, CodecError>;
 
 impl CutMessage {
-    /// Its bytes on the network, without its keys.
+    /// Encodes the message for the network, excluding its `keys` field.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -25,7 +25,8 @@ impl CutMessage {
         out.into()
     }
 
-    /// The bytes of its keys. They travel apart, since version 0.1.4 refuses a message with further bytes.
+    /// Encodes the message's key ranges, or returns `None` if they cover all keys. They are sent separately because
+    /// version 0.1.4 rejects a message with trailing bytes.
     #[must_use]
     pub fn encode_keys(&self) -> Option<Bytes> {
         let mut out = Vec::new();
@@ -33,10 +34,10 @@ impl CutMessage {
         (!self.keys.has_all_keys()).then(|| out.into())
     }
 
-    /// Reads what [`Self::encode`] and [`Self::encode_keys`] wrote.
+    /// Decodes a message from the output of [`Self::encode`] and [`Self::encode_keys`].
     ///
     /// # Errors
-    /// If the bytes are no such message.
+    /// Fails if the bytes are not a valid cut message.
     pub fn decode(bytes: Bytes, keys: Option<Bytes>) -> Decoded<Self> {
         let mut reader = Reader::new(bytes);
         let from = NodeId(reader.u64()?);
@@ -149,7 +150,7 @@ fn put_range(out: &mut Vec<u8>, range: &KeyRange) {
 }
 
 fn range_set(bytes: Bytes) -> Decoded<RangeSet> {
-    // Pins keep the bounds for long. The copy releases the buffer of the message.
+    // Pins keep the range bounds for a long time, so copy them rather than keep the message's buffer alive.
     let mut reader = Reader::new(Bytes::copy_from_slice(&bytes));
     let ranges = reader.list(RangeSet::RANGES_MAX, |reader| {
         let from = reader.bytes()?;

@@ -1,6 +1,7 @@
-//! The messages of a cut, between its coordinator and the nodes that lead shards. They need level 5.
+//! The messages that establish a cut (a consistent point across shards), exchanged between its coordinator and the
+//! nodes that lead shards. They require feature level 5.
 //!
-//! Any of them may be lost, late or repeated. That can fail an attempt, but never makes a snapshot wrong.
+//! Any of them may be lost, delayed or duplicated. That can make an attempt fail, but never makes a snapshot incorrect.
 
 mod encoding;
 
@@ -15,75 +16,79 @@ use crate::model::{
     types::{NodeId, Position, ShardId, Term, UserId},
 };
 
-/// Most items of a list in a [`CutMessage`]. So a message stays below 3 MiB.
+/// Maximum number of items in any list in a [`CutMessage`]. This keeps a message below 3 MiB.
 pub const CUT_ITEMS_MAX: usize = 32_768;
 
-/// A message about one attempt at a cut, or about its pins.
+/// A message about one attempt to take a consistent cut across shards, or about the shard states pinned for that cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CutMessage {
-    /// The node that wrote it.
+    /// The node that originated the message.
     pub from: NodeId,
-    /// The node that it is for. Any other node passes it on, so that it gets past a broken link.
+    /// The message's final destination. Any other node that receives the message forwards it, which routes it around a
+    /// broken link.
     pub to: NodeId,
-    /// The cut.
+    /// Identifies the cut that the message is about.
     pub cut: CutName,
-    /// The content.
+    /// The protocol step or response that the message carries.
     pub step: CutStep,
-    /// With `Ready` and `Hold`: the keys that the snapshots need. Version 0.1.4 neither sends these nor passes them on,
-    /// and the pins then keep all keys.
+    /// For `Ready` and `Hold`, the key ranges that the snapshots need. Version 0.1.4 neither sends nor forwards this
+    /// field, in which case the pins keep all keys.
     pub keys: RangeSet,
 }
 
-/// The steps of a cut, each followed by its answer.
+/// The requests and responses of the protocol that takes a consistent cut across shards. Each request is listed before
+/// its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutStep {
-    /// Asks which of the node's leaders can take part.
+    /// Asks a node which of its shard leaders can take part in the cut.
     Ready(CutPurpose),
-    /// These can.
+    /// The response to `Ready`: the node's leaders that can take part in the cut.
     Leaders(Vec<ReadyLeader>),
-    /// Has leaders note their last index, and propose nothing.
+    /// Asks a node's leaders to record their last log index and pause proposals.
     Hold {
-        /// The reason for the cut.
+        /// What the cut is being taken for.
         purpose: CutPurpose,
-        /// The shards of those leaders.
+        /// The shards whose leaders should pause proposals.
         shards: Vec<ShardId>,
-        /// The hold lapses after this time.
+        /// Timeout in microseconds, after which the leaders resume proposals automatically.
         micros: u64,
     },
-    /// They hold. The ticket names this very hold, since a repeated `Hold` may begin another one after the moment.
+    /// The response to `Hold`: the leaders have paused proposals. The ticket identifies this particular pause, since a
+    /// duplicate `Hold` could start another one after the cut's point in time.
     Held(u64),
-    /// Ends the hold with this ticket. All leaders have answered `Hold`.
+    /// Resumes the proposals that were paused under this ticket. Sent once all leaders have responded to `Hold`.
     Release(u64),
-    /// The leaders have pinned their states, and proven that they still lead.
+    /// The response to `Release`: the leaders have pinned their states and confirmed that they are still leaders.
     Pinned(PinReport),
-    /// Makes the pins readable.
+    /// Resolves the transaction locks in a node's pinned states, which makes those states readable.
     Settle {
-        /// The node's locks that are on a commit list.
+        /// The locks on this node that appear on a commit list, and therefore count as committed.
         committed: Vec<LockId>,
-        /// The shards whose pins the snapshots need.
+        /// The shards whose pinned states the snapshots need.
         shards: Vec<ShardId>,
     },
-    /// The pins are readable.
+    /// The response to `Settle`: the node's pinned states are now readable.
     Settled,
-    /// The node can't do a step, and the attempt has failed. `NoCapacity` about a cut that is open asks its coordinator to
-    /// end an abandoned snapshot of the same users.
+    /// The node could not perform a step, so the attempt has failed. If the reason is `NoCapacity` and the cut is
+    /// already open, this instead asks the cut's coordinator to close an abandoned snapshot of the same users.
     Refused(CutRefusal),
-    /// Renews the pins, which these users still read.
+    /// Keeps a node's pinned states alive, because the given users are still reading them.
     Renew(Vec<UserId>),
-    /// The node still has them.
+    /// The response to `Renew`: the node still has the pinned states.
     Renewed,
-    /// The node has dropped them.
+    /// The node has dropped the cut's pinned states, for the given reason.
     Lost(Loss),
-    /// Ends the hold, and drops the pins.
+    /// Terminates the cut: the node resumes proposals and drops the pinned states.
     End(Loss),
 }
 
-/// The reason for a cut.
+/// What a consistent cut is being taken for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutPurpose {
-    /// Snapshots of these users.
+    /// The cut is for read snapshots that the given users opened.
     Snapshots(Vec<UserId>),
-    /// A backup that the leaders have prepared. They append marks, and pin nothing.
+    /// The cut is for a backup that the leaders have already prepared. They append checkpoint marks instead of pinning
+    /// their states.
     Backup(CutId),
 }
 
@@ -93,42 +98,43 @@ impl CutPurpose {
     }
 }
 
-/// A leader that can take part in a cut.
+/// A shard leader that can take part in a consistent cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadyLeader {
-    /// Its shard.
+    /// The shard that the leader leads.
     pub shard: ShardId,
-    /// Its term.
+    /// The leader's current Raft term.
     pub term: Term,
-    /// Its arc; `None` in the meta shard.
+    /// The range of the hash ring that the shard owns, or `None` for the meta shard.
     pub arc: Option<Arc>,
 }
 
-/// The pins of one node.
+/// A node's report on the shard states that it pinned for a cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinReport {
-    /// Their arcs and indexes.
+    /// The ring range and log index of each pinned shard state.
     pub parts: Vec<SnapshotPart>,
-    /// Their locks with writes, each with the position of its transaction's primary key.
+    /// The locks with pending writes in the pinned states, each with the ring position of its transaction's primary
+    /// key.
     pub locks: Vec<(Position, LockId)>,
-    /// Their commit lists.
+    /// The entries on the commit lists of the pinned states.
     pub listed: Vec<(Position, LockId)>,
 }
 
-/// The reason why an attempt at a cut has failed.
+/// The reason why an attempt to take a consistent cut failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutRefusal {
-    /// The node holds no writes for readers for so many microseconds more.
+    /// The node recently paused writes for a snapshot, and won't do so again for this many microseconds.
     Cooldown(u64),
-    /// The node has no room for further pins.
+    /// The node has no capacity to pin more shard states.
     NoCapacity,
-    /// A log has grown between `Hold` and `Release`.
+    /// The pause did not last: a shard's Raft log grew between `Hold` and `Release`.
     Lapsed,
-    /// A shard has no leader that can take part.
+    /// A shard has no leader that can take part in the cut.
     NoLeader,
-    /// The locks or the commit lists don't fit into a message.
+    /// The pinned locks or commit lists are too large to fit into a message.
     TooManyLocks,
-    /// A node has not answered in time.
+    /// A node did not respond in time.
     Unresponsive,
 }
 
@@ -149,7 +155,7 @@ impl fmt::Display for CutRefusal {
 }
 
 impl CutMessage {
-    /// An estimate of its bytes.
+    /// Returns an estimate of the message's size, in bytes.
     #[must_use]
     pub fn estimated_bytes(&self) -> usize {
         let items = match &self.step {
