@@ -82,7 +82,7 @@ impl PeerHealth {
         }
     }
 
-    /// Returns whether a peer has failed so often recently that it should not be given leadership yet.
+    /// Returns whether a peer is on probation after repeated recent failures, and should not be given leadership yet.
     pub(crate) fn is_on_probation(&self, peer: NodeId, settings: &Settings) -> bool {
         self.crash_loops.get(&peer).is_some_and(|crash_loop| crash_loop.is_on_probation(settings))
     }
