@@ -66,8 +66,8 @@ impl Connection {
         Lifeline { cut: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
     }
 
-    /// Runs work that must not be dropped halfway in a separate task. If the caller drops the returned future, the work
-    /// is notified through its [`StopSignal`].
+    /// Runs `work` in a separate task, so that it is never dropped halfway. If the caller drops the returned future,
+    /// the work is notified through its [`StopSignal`].
     pub(crate) async fn stoppable<T: Send + 'static, Work>(&self, work: impl FnOnce(StopSignal) -> Work) -> Result<T>
     where
         Work: Future<Output = Result<T>> + Send + 'static,

@@ -87,7 +87,7 @@ pub(crate) fn tend_dead(
 }
 
 /// Acknowledges, releases, reschedules or extends deliveries, depending on `verdict`. The call returns the ids of the
-/// deliveries for which it came too late.
+/// deliveries that it was too late to settle.
 #[pyfunction]
 pub(crate) fn settle(
     client: &Client,

@@ -51,7 +51,8 @@ struct TrackedDelivery {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The application is not considered to have started on the delivery, which is released when Python drops it.
+    /// The delivery has not been handed to the application yet, or a stop request closed its consumer. The delivery is
+    /// released when Python drops it.
     Unstarted,
     /// The delivery was handed to the application.
     HandedOut,

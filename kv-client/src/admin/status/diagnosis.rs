@@ -171,8 +171,8 @@ fn in_progress_reason(shard: &Shard, plan: &Plan, leader_status: &v1::ShardStatu
 
     let nodes = |replicas: &mut dyn Iterator<Item = &Replica>| replicas.map(|replica| replica.node).collect::<Vec<_>>();
     let silent = nodes(&mut plan.replicas.iter().filter(is_silent));
-    // The leader only waits if the new configuration would have no quorum, or fewer responsive voters than the current
-    // one.
+    // The leader only waits if the new configuration would have no quorum, or if it would have fewer responsive voters
+    // than the current one even though the group is not shrinking.
     let answering = plan.replicas.len() - silent.len();
     let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
     let is_smaller = plan.replicas.len() < shard.replicas.len();

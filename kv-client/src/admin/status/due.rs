@@ -46,7 +46,8 @@ impl Layout {
         pending
     }
 
-    /// Explains why a filling node is not receiving any replicas, if the cause is too little disk space.
+    /// Explains why a node that should be receiving its share of replicas gets none. Returns `None` unless the cause is
+    /// too little disk space.
     fn filling_obstacle(&self, node: &Node) -> Option<String> {
         if node.standing != Standing::Filling {
             return None;

@@ -74,7 +74,8 @@ pub enum Standing {
     Dead,
     /// The node is being removed. It leaves the cluster once it holds no replicas.
     Leaving,
-    /// The node is receiving its share of the replicas, after joining the cluster or after being drained.
+    /// The node is receiving its share of the replicas, because it joined the cluster or returned to service after a
+    /// drain.
     Filling,
 }
 
