@@ -23,8 +23,8 @@ use super::{
     round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
 };
 
-/// Maximum number of times that a failed cut attempt restarts the retry timeout because it reached the hold step. The
-/// limit exists because each such attempt pauses writes.
+/// Maximum number of failed cut attempts that reset the retry timeout because they got as far as pausing writes (the
+/// hold step). The limit keeps a failing backup from pausing writes over and over.
 const HELD_ATTEMPTS_MAX: usize = 8;
 
 /// A completed backup cut: a consistent checkpoint of every shard. The nodes retain its files for one minute.

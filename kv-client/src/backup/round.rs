@@ -19,8 +19,8 @@ use kv_core::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Minimum time to wait for a straggler's response. The straggler may be a distant leader whose deposed predecessor
-/// responded first.
+/// Minimum time to wait for a straggler, a node that hasn't responded by the time every shard has a response. The
+/// straggler may be a distant leader whose deposed predecessor responded first.
 pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
 /// A function that estimates how long it would take to copy the files in a replica's offer that aren't in the store
@@ -39,7 +39,7 @@ pub(super) struct Rounds<'a> {
 
 /// The results of one completed round of backup requests.
 pub(super) struct Round {
-    /// The result of each call. Calls to stragglers are omitted.
+    /// The result of each call, except for calls to nodes that hadn't responded when the round ended.
     pub(super) results: Vec<(Call, Result<BackupAnswer, Error>)>,
     pub(super) stragglers: BTreeSet<NodeId>,
 }

@@ -532,8 +532,8 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Applies the retention rules after a successful backup, and returns the number of backups removed. Quick backups
-    /// skip this step.
+    /// Applies the retention rules after a successful backup, and returns the number of backups removed. Does nothing
+    /// for a backup taken with `Store::back_up_quickly`.
     async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
         // The manifest now references the backup's files, so the files from its failed cuts can be deleted.
         let pruning = PruneOptions { spared: BTreeSet::new(), ..self.pruning() };

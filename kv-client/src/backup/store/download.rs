@@ -62,7 +62,8 @@ impl<T: Read + Seek> ReadSeek for T {}
 pub(crate) struct PlainFiles<'a>(BTreeMap<String, (u64, Box<dyn ReadSeek + 'a>)>);
 
 impl<'a> Download<'a> {
-    /// Prepares to download a shard's files. Files that are missing or have the wrong size are recorded as corrupt.
+    /// Prepares to download a shard's files. A file that is missing or has the wrong size doesn't fail this call:
+    /// `read` or `check_hashes` reports it as corrupt later.
     pub(crate) fn new(store: &'a Store, shard: &'a Shard, is_wanted: &'a dyn Fn() -> bool) -> Result<Self> {
         let shrink = shard.stored_bytes().div_ceil(RANGES_BYTES).max(1);
         let mut objects = Vec::new();

@@ -64,7 +64,7 @@ impl Store {
         };
         let later = of_cluster(later, cluster, "--to")?;
 
-        // A backup that isn't in the listing was taken after it, so it sorts last.
+        // A backup that isn't in the listing was taken after the listing was made, so it sorts last.
         let place = |backup: &Backup| all.iter().position(|listed| listed.id == backup.id).unwrap_or(all.len());
         let is_reversed = matches!((from, to), (WindowEnd::Time(from), WindowEnd::Time(to)) if from.start() > to.end());
         if is_reversed || place(&earlier) > place(&later) {

@@ -162,9 +162,9 @@ impl Work {
         Self { stop: stop.map(drop).boxed(), ..self }
     }
 
-    /// Sets how long running handlers may continue after a stop before the worker cancels them. The default is 5
-    /// seconds. If a handler is cancelled this way or fails after the stop, its message is released without using up an
-    /// attempt.
+    /// Sets the drain period: the time that running handlers get to finish after a stop, before the worker cancels
+    /// them. The default is 5 seconds. If a handler is cancelled this way or fails after the stop, its message is
+    /// released without using up an attempt.
     pub fn drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }
