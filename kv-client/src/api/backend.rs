@@ -210,8 +210,8 @@ impl LazyCluster {
 
     /// Discovers the cluster, unless a discovery started by an earlier caller succeeds first.
     ///
-    /// Discovery runs in a task that outlives its caller. If a node is hung, it takes half a second, which may be
-    /// longer than any caller is willing to wait.
+    /// Discovery runs in a task that outlives its caller. If a node is hung, discovery takes half a second, which may
+    /// be longer than any caller is willing to wait.
     async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
         let turn = timeout_at(deadline, self.discovery_lock().lock_owned()).await.map_err(late)?;

@@ -397,7 +397,8 @@ fn parse_query(query: &str) -> Result<Query> {
     Ok(Query { tls: Some(tls), cluster, zone })
 }
 
-/// Checks that the address has the form `host:port`. The host name is not resolved until a connection is made.
+/// Checks that the address has the form `host:port`. The host name is not resolved here, but each time a connection is
+/// opened.
 fn check(address: &str) -> Result<()> {
     let port = address.rsplit_once(':').filter(|(host, _)| {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));

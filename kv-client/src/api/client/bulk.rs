@@ -61,8 +61,8 @@ impl Client {
         Count::whole(self.backend.clone(), keys.into())
     }
 
-    /// [Counts](Client::count) the keys under `prefix`, grouped by their longer prefix up to and including the next
-    /// `separator`. Keys that contain no more separators are counted under `prefix` itself.
+    /// [Counts](Client::count) the keys under `prefix` in groups. A key's group is the start of the key, up to and
+    /// including the first `separator` after `prefix`. Keys without such a separator are counted under `prefix` itself.
     ///
     /// # Errors
     /// Fails with `Invalid` if the separator is not 1 to 16 bytes long, or if the result would exceed 64 MiB, counting

@@ -90,8 +90,8 @@ struct Inner {
     clock: Clock,
     /// The polling tasks, at most one per arc of the hash ring.
     tasks: JoinSet<()>,
-    /// The router's count of [connection gaps](crate::net::topology::routing::Routing::gaps) for which `state` is
-    /// valid. If the count changes, the cache is cleared.
+    /// The value of the client's [gap counter](crate::net::topology::routing::Routing::gaps) for which `state` is
+    /// valid. That counter increases whenever the cluster may have been restored, and the cache is then cleared.
     gaps: u64,
 }
 
@@ -207,7 +207,7 @@ impl fmt::Debug for NearCache {
 }
 
 /// Polls for changes to the hash ring arc that starts at `first`. Runs until the arc's keys are no longer being read,
-/// or the cache is cleared after a connection gap.
+/// or the cache is cleared because the cluster may have been restored.
 async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {
