@@ -109,8 +109,8 @@ impl Drop for Batch {
 pub struct Claims {
     claimer: Arc<Claimer>,
     pub(super) scheduler: PartitionScheduler,
-    /// Number of messages requested by the last claim. Waits report this to the partition's leader, which only wakes as
-    /// many consumers as it needs for the available messages.
+    /// Number of messages requested by the last claim. The consumer includes this in its long-poll requests, so that a
+    /// partition's leader only wakes as many consumers as it needs for the available messages.
     count: usize,
     /// The partition of the in-flight claim. If the caller cancels that claim, this stays set so that the next claim
     /// can requeue the partition.

@@ -93,8 +93,8 @@ impl Delivery {
     /// backoff. If this was its last attempt, the message becomes dead, and [`Group::dead`] reports the reason.
     ///
     /// A group's retries are delivered in the order they became due, alternating with new messages. A message that is
-    /// waiting for a retry remains available to subscribers and other groups, including new ones. A topic that drops
-    /// its oldest messages drops it in the usual order.
+    /// waiting for a retry remains available to subscribers and other groups, including new ones. If the topic drops
+    /// its oldest messages when full, a pending retry doesn't protect the message from being dropped.
     ///
     /// # Errors
     /// Same as [`Self::ack`].

@@ -66,8 +66,8 @@ impl LayoutCache {
         let end = Instant::now() + topic.client().backend.deadline();
         let mut published = publish.clone().await;
 
-        // A node only waits out an overload after a request's first operation, so retry with the layout read as that
-        // first operation.
+        // A node only waits out an overload for operations after the first one of a request. So retry without the
+        // cached layout, which makes the layout read the first operation.
         let is_put_off =
             |error: &Error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
         if kept.is_some() && published.as_ref().is_err_and(is_put_off) && Instant::now() < end {

@@ -1,9 +1,10 @@
-//! Subscribers. A subscriber reads a partition's head record, then fetches the next messages, and waits when there are
-//! none. The cluster stores no state for subscribers.
+//! Subscribers. A subscriber reads a partition's head record, then fetches the next messages, and long-polls when there
+//! are none. The cluster stores no state for subscribers.
 //!
 //! Invariant: a batch is only yielded after a later read confirms that the topic id and the last received message are
 //! unchanged. This lets a subscriber detect that offsets were reused after a deletion or a restore. If the messages
-//! arrive in the response to a wait, the leader already made both checks on the state that it read them from.
+//! arrive in the response to a long-poll request, the leader already made both checks on the state that it read them
+//! from.
 
 use std::{
     collections::VecDeque,
@@ -302,8 +303,8 @@ impl PartitionReader {
         Ok((items, self.checked_head(number).await?.next))
     }
 
-    /// Builds a batch from the messages that arrived in the response to a wait. Also returns the offset after the last
-    /// message.
+    /// Builds a batch from the messages that arrived in the response to a long-poll request. Also returns the offset
+    /// after the last message.
     fn batch_of(&self, number: usize, messages: &[Entry]) -> (Vec<Item>, u64) {
         let partition = &self.layout.partitions[number];
         let next = self.cursors[number].next;
