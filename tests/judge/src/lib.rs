@@ -1,16 +1,17 @@
-//! Decides whether a run kept the promises of kv, from what its clients were told. Nothing here runs a cluster: the
-//! simulator (kv-sim) and the tests on real clusters (kv-tests) bring the histories. `tests/README.md` is the guide.
+//! Checks whether a test run upheld kv's guarantees, based on the responses that its clients received. This crate
+//! doesn't run clusters: the histories come from the simulator (kv-sim) and from tests on real clusters (kv-tests). See
+//! `tests/README.md` for a guide.
 //!
-//! A folder imports only those above it:
+//! Each module only depends on the modules listed above it:
 //!
-//! | folder | contents |
+//! | module | contents |
 //! |---|---|
-//! | [`history`] | the calls and answers of a run, and their files |
-//! | [`consistency`] | the search for a linearization, and the order of revisions |
-//! | [`checkers`] | a verdict on a saved run for each promise |
-//! | [`report`] | a run and its verdict as a page with pictures |
-//! | [`records`] | the totals of all long runs, from the files in `tests/records` |
-//! | [`fuzz`] | the engine that generates inputs for decoders; it uses none of the others |
+//! | [`history`] | a run's requests and responses, and their file formats |
+//! | [`consistency`] | the search for a linearization, and the revision order check |
+//! | [`checkers`] | checks each guarantee against a saved run |
+//! | [`report`] | renders a run and its results as an HTML page with charts |
+//! | [`records`] | totals for all long runs, from the files in `tests/records` |
+//! | [`fuzz`] | the input generator for fuzzing decoders, which depends on no other module |
 
 pub mod checkers;
 pub mod consistency;

@@ -1,13 +1,14 @@
-//! The switches of the planted bugs. `sim --mutants` adds this module to its copy of kv-core.
+//! Runtime switches for mutants (deliberately planted bugs). `sim --mutants` adds this module to its copy of kv-core.
 //!
-//! The environment variable `KV_PLANTED` names the bug that is on. The cells give some bugs what the core rightly lacks:
-//! a global clock, a counter, and a view from the history of a shard to its watches.
+//! The `KV_PLANTED` environment variable names the enabled mutant. The thread-local cells give some mutants things that
+//! the core deliberately doesn't have: a global clock, a counter, and a way for a shard's change history to inspect its
+//! watches.
 
 use std::{cell::Cell, env, sync::LazyLock};
 
 use crate::model::types::Revision;
 
-/// Whether the named bug is switched on.
+/// Checks whether the mutant (planted bug) with the given name is enabled.
 #[macro_export]
 macro_rules! planted {
     ($bug:literal) => {
@@ -15,8 +16,8 @@ macro_rules! planted {
     };
 }
 
-// These hide the standard macros from the core. Its own assertions would stop many a bug before the simulator's checks
-// could show that they find it.
+// These shadow the standard macros in the core. Otherwise the core's own assertions would catch many mutants first, and
+// we couldn't show that the simulator's checkers find them.
 macro_rules! assert {
     ($($arguments:tt)*) => {
         debug_assert!($($arguments)*)
@@ -34,34 +35,34 @@ thread_local! {
     static DRAWN: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Whether a bug is switched on.
+/// Checks whether `KV_PLANTED` enables the mutant (planted bug) with the given name.
 pub fn is_on(bug: &str) -> bool {
     static ON: LazyLock<String> = LazyLock::new(|| env::var("KV_PLANTED").unwrap_or_default());
     *ON == bug
 }
 
-/// Notes the clock of the node whose turn begins.
+/// Records the clock of the node that is starting an event loop turn.
 pub fn set_clock(now_micros: u64) {
     NOW_MICROS.set(now_micros);
 }
 
-/// The clock of the node whose turn it is.
+/// Returns the clock of the node that is currently running, in microseconds.
 pub fn clock_micros() -> u64 {
     NOW_MICROS.get()
 }
 
-/// A different number at each call.
+/// Returns a different number on each call, from a thread-local counter.
 pub fn draw() -> u32 {
     DRAWN.set(DRAWN.get().wrapping_add(1));
     DRAWN.get()
 }
 
-/// Notes that a watch has asked for the changes after a revision.
+/// Records that a watch requested the changes after the given revision.
 pub fn set_watched(after: Option<Revision>) {
     WATCHED.set(after);
 }
 
-/// The revision after which a watch has last asked for changes.
+/// Returns the revision after which a watch most recently requested changes.
 pub fn watched() -> Option<Revision> {
     WATCHED.get()
 }

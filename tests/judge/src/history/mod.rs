@@ -1,15 +1,15 @@
-//! The record of what clients saw: every operation with its call, its answer, and the moments of both.
+//! The history of a test run as clients observed it: each operation's request and response, and when both happened.
 //!
-//! The judges of a run learn nothing else about clients. A history is printed as one line per operation and can be read
-//! back (see [`text`]), so that a failing one is kept and judged again. Three rules make it precise:
+//! The history is all that the checkers know about clients. It can be printed with one line per operation and parsed
+//! again (see [`text`]), so a failing history can be saved and rechecked. Three rules make it precise:
 //!
-//! - a [`Moment`] carries the number of the simulator's event, so that the order of all calls and answers is total;
-//! - no two puts of a run write the same value, so that a read identifies the write that it saw;
-//! - an answer holds all that the client was told (revision, previous entry, token, age), since each of these is a
-//!   promise.
+//! - a [`Moment`] carries the simulator's event number, so all requests and responses are totally ordered;
+//! - no two puts in a run write the same value, so a read identifies the write that it observed;
+//! - a response records everything the client received (revision, previous entry, token and age), because each of these
+//!   comes with a guarantee.
 //!
-//! *Caveat*: keys and values are held as a [`Name`]. A short one is the bytes themselves, a long one is their length
-//! and hash. So a stored history can be judged, but not replayed against a server.
+//! *Caveat*: keys and values are stored as a [`Name`]. Small ones are stored verbatim, but large ones are reduced to a
+//! prefix, their length and a hash. A saved history can therefore be checked, but not replayed against a server.
 
 pub mod edn;
 pub mod index;
@@ -29,12 +29,12 @@ use kv_core::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The reason why a text is no history.
+/// An error from parsing a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadError {
-    /// The line, from 1; 0 for the whole text.
+    /// The 1-based number of the invalid line, or 0 if the error applies to the input as a whole.
     pub line: usize,
-    /// The expected text and the text that was found.
+    /// The error message, which typically describes what was expected and what was found.
     pub what: String,
 }
 
@@ -49,17 +49,19 @@ impl fmt::Display for ReadError {
 
 impl std::error::Error for ReadError {}
 
-/// A point in a run.
+/// A point in time during a test run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment {
-    /// The number of the simulator's event. Later events have strictly greater numbers.
+    /// The run-wide event number, which totally orders moments. Later events have strictly higher numbers.
     pub event: u64,
-    /// Simulated time in microseconds since the run began; many events may share it.
+    /// Microseconds since the start of the run, in simulated time if the run is simulated. Several events can share a
+    /// timestamp.
     pub micros: u64,
 }
 
 impl Moment {
-    /// Checks that these moments have one counter of events, and one clock.
+    /// Checks that the moments could come from a single run: event numbers are unique, and time never goes backwards as
+    /// they increase.
     fn check_one_run(mut moments: Vec<Self>) -> Result<(), String> {
         moments.sort_unstable();
         let clash = moments.windows(2).find(|pair| pair[0].event == pair[1].event || pair[0].micros > pair[1].micros);
@@ -71,183 +73,184 @@ impl Moment {
     }
 }
 
-/// How an operation ended.
+/// The outcome of an operation, in Jepsen's terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It happened.
+    /// The operation took effect.
     Ok,
-    /// It did not happen.
+    /// The operation did not take effect.
     Fail,
-    /// It may have happened, or still may.
+    /// The outcome is unknown: the operation may have taken effect, or still may.
     Info,
 }
 
-/// A key or a value as a history holds it: text without blanks, equal iff the bytes are equal.
+/// A key or value as stored in a history. It is a string without whitespace, and two names are equal if and only if the
+/// original bytes are equal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name(Arc<str>);
 
-/// Maximum length of a key or value, in bytes, that a [`Name`] spells out. A longer one is held as its beginning,
-/// length and hash.
+/// Maximum size of a key or value, in bytes, that a [`Name`] stores in full. Anything larger is reduced to a prefix,
+/// its length and a hash.
 const NAME_BYTES_MAX: usize = 48;
 
-/// One operation of one client.
+/// A single client operation in a history: a request and its response, if any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Its number, which is its place in the history.
+    /// The operation's id. [`History::invoke`] assigns the operation's index in the history.
     pub id: u64,
-    /// The client that called. A client may have many operations open.
+    /// The id of the client that issued the operation. A client can have many operations in flight.
     pub client: u64,
-    /// The request.
+    /// The request that the client sent.
     pub call: Call,
-    /// The moment of the call.
+    /// When the client invoked the operation.
     pub invoked: Moment,
-    /// The session numbers under which the operation was sent, in order. There is more than one only if all but the
-    /// last were proven not applied.
+    /// The request ids under which the operation was sent, in order. A new id is only used after the attempts under all
+    /// earlier ids are known not to have been applied.
     pub stamps: Vec<Stamp>,
-    /// The answer and its moment; `None` if no answer came.
+    /// When the response arrived and what it was, or `None` if there was no response.
     pub completed: Option<(Moment, Answer)>,
 }
 
-/// A client's request.
+/// A client request, as recorded in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// Read a key.
+    /// Reads a key.
     Get {
-        /// The key.
+        /// The key to read.
         key: Name,
-        /// How fresh the answer has to be.
+        /// The consistency level of the read.
         consistency: Consistency,
     },
-    /// Change a key.
+    /// Puts or deletes a key.
     Write {
-        /// The key.
+        /// The key to write.
         key: Name,
-        /// The value to put, unique in the history; `None` deletes.
+        /// The value to put, which is unique within the history, or `None` to delete the key.
         value: Option<Name>,
-        /// The condition of the write.
+        /// The precondition that must hold for the write to take effect.
         condition: Condition,
-        /// Whether the previous entry was asked for.
+        /// Whether the client requested the key's previous entry.
         return_previous: bool,
-        /// The moment at which the write may be acknowledged.
+        /// Whether the write is sync or async, which determines when it may be acknowledged.
         mode: Mode,
     },
-    /// Ask whether an earlier write became durable.
+    /// Waits to find out whether an earlier write became durable.
     WaitDurable {
-        /// The write's token.
+        /// The token that identifies the earlier write.
         token: Token,
     },
 }
 
-/// Required freshness of a read.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The read sees every write that was acknowledged before the call.
+    /// The read observes every write that was acknowledged before the read was invoked.
     Linearizable,
-    /// The read sees a state of at most this age, in microseconds.
+    /// The read observes a state that is at most this many microseconds old.
     Bounded(u64),
-    /// The read sees some state that was once current.
+    /// The read observes a state that was current at some point, however long ago.
     Stale,
 }
 
-/// The moment at which a write may be acknowledged.
+/// The durability mode of a write, which determines when it may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// After a majority has synced it and the leader has applied it.
+    /// The write is acknowledged after a quorum has synced it and the leader has applied it.
     Sync,
-    /// As soon as it is in the leader's memory.
+    /// The write is acknowledged as soon as it is in the leader's memory.
     Async,
 }
 
-/// A write's number in a session of a shard.
+/// A write's request id: its sequence number within a session on one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Stamp {
-    /// The shard.
+    /// The shard that the session belongs to.
     pub shard: ShardId,
-    /// The session.
+    /// The session in which the write was sent.
     pub session: SessionId,
-    /// The number.
+    /// The write's sequence number within the session.
     pub sequence: Sequence,
 }
 
-/// A client's answer.
+/// The response that a client received, as recorded in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The read succeeded.
     Read {
-        /// The entry; `None` if the key was absent.
+        /// The entry that was read, or `None` if the key was absent.
         entry: Option<ObservedEntry>,
-        /// The shard's revision at that state, if the answer says it.
+        /// The shard's revision in the state that was read, if the response included it.
         at: Option<Revision>,
-        /// Maximum age of the state when the answer was made, in microseconds of *simulated* time. A recorder that has
-        /// the age by a node's own clock converts it, rounding up. 0 for a linearizable read.
+        /// Upper bound on the age of the state when the response was created, in microseconds of *simulated* time, or 0
+        /// for a linearizable read. A recorder that gets the age from a node's own clock converts it, rounding up.
         age_micros: u64,
     },
-    /// The write was committed and applied, whether it was sync or async.
+    /// The write was committed and applied. Both sync and async writes can get this response.
     Written {
-        /// The new revision; 0 if the write changed nothing (the delete of an absent key).
+        /// The revision of the write, or 0 if it changed nothing because it deleted an absent key.
         revision: Revision,
-        /// The entry before the write.
+        /// The key's entry before the write.
         previous: Previous,
-        /// The write's place in the log.
+        /// The write's position in the Raft log, if the response included it.
         token: Option<Token>,
     },
-    /// An async write was acknowledged before it was committed, so it may still be lost.
+    /// An async write was acknowledged before it committed, so it can still be lost.
     Accepted {
-        /// The write's place in the log of the leader that acknowledged it.
+        /// The write's position in the Raft log of the leader that acknowledged it.
         token: Token,
     },
-    /// The answer to `wait_durable`.
+    /// The response to a `wait_durable` request.
     Durability(Durability),
-    /// An error.
+    /// The request failed with an error.
     Failed {
-        /// The kind, which says what the caller should do next.
+        /// The error kind, which indicates what the client should do next.
         kind: ErrorKind,
-        /// Whether the operation took effect.
+        /// Whether the operation is known not to have taken effect, or its outcome is unknown.
         outcome: Outcome,
-        /// With `Conflict`: the key's revision, 0 if it was absent.
+        /// For a `Conflict` error, the key's current revision, or 0 if the key was absent.
         current: Option<Revision>,
     },
 }
 
-/// An entry as a client saw it.
+/// A key's value and revision, as observed by a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ObservedEntry {
-    /// Its revision.
+    /// The revision at which the value was written.
     pub revision: Revision,
-    /// Its value.
+    /// The value that the client observed.
     pub value: Name,
 }
 
-/// The entry before a write, as far as the client was told of it.
+/// What a client learned about a key's entry before its write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
-    /// Unknown: the client did not ask for it, or the node no longer remembers it.
+    /// The previous entry is unknown, because the client didn't request it or the node no longer has it.
     Unknown,
-    /// The key was absent.
+    /// The key did not exist before the write.
     Absent,
-    /// It held this.
+    /// The key had this entry before the write.
     Entry(ObservedEntry),
 }
 
-/// The answer of `wait_durable`.
+/// The result of a `wait_durable` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// The write is applied and survives like a synchronous one.
+    /// The write was applied, and is as durable as a synchronous write.
     Durable,
     /// The write was not applied and never will be.
     Lost,
-    /// The write is too old to tell.
+    /// The write is too old to determine whether it was applied.
     Unknown,
 }
 
-/// All operations of a run, in the order of their calls.
+/// All client operations of a test run, in invocation order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     operations: Vec<Operation>,
 }
 
 impl Name {
-    /// The name of these bytes.
+    /// Converts a key or value to a name by escaping it. Large inputs are reduced to a prefix, their length and a hash.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         if bytes.len() <= NAME_BYTES_MAX {
@@ -257,15 +260,15 @@ impl Name {
         Self(format!("{}~{}~{hash:032x}", escaped(&bytes[..16]), bytes.len()).into())
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Escapes unprintable bytes, blanks, `~` and `:`, so that a name never splits a line. Empty bytes are `\0`, which no
-/// other bytes give (a zero byte is `\x00`).
+/// Escapes unprintable bytes, spaces, `~` and `:`, so that a name can't be mistaken for several fields of a history
+/// line. Empty input becomes `\0`, which no other input produces (a zero byte becomes `\x00`).
 fn escaped(bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "\\0".into();
@@ -281,19 +284,21 @@ fn escaped(bytes: &[u8]) -> String {
 }
 
 impl Name {
-    /// A name that was printed before. It is taken as it stands, since escaping it again would change it.
+    /// Creates a name from its printed form. The text is used verbatim, because escaping it a second time would change
+    /// it.
     pub(crate) fn from_escaped(text: &str) -> Self {
         Self(text.into())
     }
 
-    /// A name from a file of another program. It is taken as it stands unless it would split a line.
+    /// Creates a name from a key or value in another program's history file. The text is used verbatim, unless it is
+    /// empty or contains whitespace or control characters, in which case it is escaped.
     pub(crate) fn from_external(text: &str) -> Self {
         let breaks = |letter: char| letter.is_whitespace() || letter.is_control();
         if text.is_empty() || text.contains(breaks) { Self::untruncated(text) } else { Self::from_escaped(text) }
     }
 
-    /// The name of a text that is kept whole at any length, because the judge of its workload reads it (a list, for
-    /// example).
+    /// Creates a name that keeps the entire text, however large. Use this for values that a workload's checker needs to
+    /// parse, such as lists.
     #[must_use]
     pub fn untruncated(text: &str) -> Self {
         Self(escaped(text.as_bytes()).into())
@@ -319,7 +324,7 @@ impl From<&str> for Name {
 }
 
 impl Call {
-    /// The key that is read or written.
+    /// Returns the key that the request reads or writes, or `None` for `wait_durable`.
     #[must_use]
     pub fn key(&self) -> Option<&Name> {
         match self {
@@ -330,14 +335,15 @@ impl Call {
 }
 
 impl Operation {
-    /// The answer, if one came.
+    /// Returns the operation's response, or `None` if there was none.
     #[must_use]
     pub fn answer(&self) -> Option<&Answer> {
         self.completed.as_ref().map(|(_, answer)| answer)
     }
 
-    /// Whether this is a write that may still take effect, or may have, as far as its client knows: no answer came, the
-    /// error says so, or the write was only accepted.
+    /// Checks whether this is a write whose outcome the client doesn't know, so that it may have taken effect or still
+    /// may. That is the case if there was no response, the error had an unknown outcome, or the write was acknowledged
+    /// before it committed.
     #[must_use]
     pub fn is_open_write(&self) -> bool {
         let open = match self.answer() {
@@ -349,16 +355,17 @@ impl Operation {
 }
 
 impl History {
-    /// A history of these operations.
+    /// Creates a history from the given operations, without sorting or validating them.
     #[must_use]
     pub fn from_operations(operations: Vec<Operation>) -> Self {
         Self { operations }
     }
 
-    /// The history in the order of its calls, which the judges need. For histories that other programs wrote.
+    /// Sorts the operations into invocation order, as the checkers require, and validates their timestamps. This is
+    /// meant for histories written by other programs.
     ///
     /// # Errors
-    /// Two moments that can't belong to one run, in words.
+    /// Returns a description of two moments that can't belong to the same run.
     pub fn in_order(mut self) -> Result<Self, String> {
         self.operations.sort_by_key(|operation| operation.invoked);
         let answered =
@@ -371,17 +378,18 @@ impl History {
         Ok(self)
     }
 
-    /// Records a call and gives its number, for [`History::stamp`] and [`History::complete`].
+    /// Records an invocation and returns its operation id, to be passed to [`History::stamp`] and
+    /// [`History::complete`].
     pub fn invoke(&mut self, client: u64, call: Call, at: Moment) -> u64 {
         let id = self.operations.len() as u64;
         self.operations.push(Operation { id, client, call, invoked: at, stamps: Vec::new(), completed: None });
         id
     }
 
-    /// Records the session number under which a write is sent; repeated ones are recorded once.
+    /// Records a request id under which a write is sent. Duplicates are ignored.
     ///
     /// # Panics
-    /// If no call has this number, which means that the recorder is broken.
+    /// Panics if there is no operation with this id, which indicates a bug in the recorder.
     pub fn stamp(&mut self, id: u64, stamp: Stamp) {
         let stamps = &mut self.operations[index(id)].stamps;
         if !stamps.contains(&stamp) {
@@ -389,10 +397,11 @@ impl History {
         }
     }
 
-    /// Records the answer to a call.
+    /// Records the response to an operation.
     ///
     /// # Panics
-    /// If no call has this number, or it has an answer already. Either means that the recorder is broken.
+    /// Panics if there is no operation with this id, if it already has a response, or if `at` is not after its
+    /// invocation. Each indicates a bug in the recorder.
     pub fn complete(&mut self, id: u64, answer: Answer, at: Moment) {
         let operation = &mut self.operations[index(id)];
         assert!(operation.completed.is_none(), "operation {id} was answered twice");
@@ -400,7 +409,7 @@ impl History {
         operation.completed = Some((at, answer));
     }
 
-    /// All operations, in the order of their calls.
+    /// Returns all operations in invocation order.
     #[must_use]
     pub fn operations(&self) -> &[Operation] {
         &self.operations

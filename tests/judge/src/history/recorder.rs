@@ -1,9 +1,10 @@
-//! Records a run while it happens: many clients of one process, one file.
+//! Records a run in progress, from many clients in one process into a single file.
 //!
-//! The moment of a call is taken before the call is made, and that of its answer after it came, so that the interval
-//! between them holds the operation. Both are taken under the lock that orders the lines of the file. So event numbers
-//! rise with the lines, and an answer that came before a call has the lower number. The lock is held while one line
-//! goes into a buffer, about a microsecond, or while that buffer is written out. Nothing of the run is kept in memory.
+//! An invocation is timestamped before the request is sent, and a completion after the response arrives, so the
+//! operation lies within the recorded interval. Both timestamps are taken under the lock that orders the file's lines.
+//! Event numbers therefore increase from line to line, and a response that arrived before an invocation has the lower
+//! number. The lock is held while a line is added to the buffer, which takes about a microsecond, or while the buffer
+//! is flushed. The run is not kept in memory.
 
 use std::{
     fs::File,
@@ -20,7 +21,8 @@ use super::{
     transactions::Step,
 };
 
-/// Records calls, answers and events; cheap to clone, one for each client task.
+/// Records the invocations, completions and cluster events of a run in a file. Cloning is cheap, so each client task
+/// can have its own handle.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -38,11 +40,12 @@ struct State {
     writer: Writer<BufWriter<File>>,
     events: u64,
     calls: u64,
-    /// The first error of the file. The run is worth nothing after it, so `finish` returns it.
+    /// The first error from writing the file. Such an error invalidates the run, so `finish` returns it.
     write_error: Option<io::Error>,
 }
 
-/// A call without an answer. If it is dropped, the call stays without one for ever.
+/// A recorded invocation that has not completed yet. If this is dropped, the operation never gets a completion in the
+/// history.
 #[derive(Debug)]
 #[must_use = "an answer that is not recorded is taken for one that never came"]
 pub struct PendingCall {
@@ -50,23 +53,23 @@ pub struct PendingCall {
 }
 
 impl Recorder {
-    /// Begins a run now, in a new file at this path.
+    /// Creates a file at `path` and starts recording a run in it. Timestamps are relative to this call.
     ///
     /// # Errors
-    /// If the file can't be made or written.
+    /// Fails if the file can't be created or written.
     pub fn start(path: &Path, about: &RunMetadata) -> io::Result<Self> {
         let writer = Writer::new(BufWriter::with_capacity(1 << 20, File::create(path)?), about)?;
         let state = Mutex::new(State { writer, events: 0, calls: 0, write_error: None });
         Ok(Self { shared: Arc::new(Shared { began: Instant::now(), path: path.to_owned(), state }) })
     }
 
-    /// Microseconds since the run began.
+    /// Returns the number of microseconds since the run started.
     #[must_use]
     pub fn micros(&self) -> u64 {
         u64::try_from(self.shared.began.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Records a call. Make the call right after this.
+    /// Records an invocation. Call this immediately before sending the request.
     pub fn invoke(&self, client: u64, call: &Call) -> PendingCall {
         let mut state = self.lock();
         let at = self.next(&mut state);
@@ -77,7 +80,7 @@ impl Recorder {
         PendingCall { id }
     }
 
-    /// Records the answer to a call. Do this right after it came.
+    /// Records an operation's response. Call this immediately after receiving the response.
     pub fn complete(&self, call: PendingCall, answer: &Answer, stamps: &[Stamp]) {
         let mut state = self.lock();
         let at = self.next(&mut state);
@@ -85,7 +88,7 @@ impl Recorder {
         state.record_error(written);
     }
 
-    /// Records the call of a transaction. Make the call right after this.
+    /// Records the invocation of a transaction. Call this immediately before sending the request.
     pub fn invoke_transaction(&self, client: u64, steps: &[Step]) -> PendingCall {
         let mut state = self.lock();
         let at = self.next(&mut state);
@@ -96,7 +99,7 @@ impl Recorder {
         PendingCall { id }
     }
 
-    /// Records the end of a transaction, with the lists that it read.
+    /// Records the outcome of a transaction, along with the lists that it read.
     pub fn complete_transaction(&self, call: PendingCall, end: End, steps: &[Step]) {
         let mut state = self.lock();
         let at = self.next(&mut state);
@@ -104,15 +107,16 @@ impl Recorder {
         state.record_error(written);
     }
 
-    /// Records an event once all of it is known: a fault when it is over. It is in the file at once, so that a command
-    /// under test can wait for it.
+    /// Records a cluster event once all its details are known, for example a fault after it is over. The file is
+    /// flushed immediately, so that a command under test can wait for the event.
     pub fn event(&self, event: &RunEvent) {
         let mut state = self.lock();
         let written = state.writer.event(event).and_then(|()| state.writer.flush());
         state.record_error(written);
     }
 
-    /// Records that no more faults are made, and that the calls from now on read every key that was written.
+    /// Records the start of the final reads: no more faults are injected, and the remaining operations read every key
+    /// that was written.
     pub fn final_reads(&self) {
         let mut state = self.lock();
         let at = self.next(&mut state);
@@ -121,10 +125,10 @@ impl Recorder {
         state.record_error(written);
     }
 
-    /// Writes the buffer to the file and returns its path. Open calls stay open.
+    /// Flushes the file and returns its path. Pending operations are left without a completion.
     ///
     /// # Errors
-    /// The first error of the file since the start.
+    /// Returns the first error that occurred while writing the file.
     pub fn finish(&self) -> io::Result<PathBuf> {
         let mut state = self.lock();
         if let Some(fault) = state.write_error.take() {

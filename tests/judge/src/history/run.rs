@@ -1,8 +1,8 @@
-//! A saved run: its description, its operations, and the events of the cluster meanwhile.
+//! A saved test run: its metadata, its client operations, and the cluster events that happened during it.
 //!
-//! A [`History`] is all that the judges of clients need. A [`Run`] also has the program, the seed and the faults with
-//! their times, for people who look at it later, and the few settings without which some promises can't be judged.
-//! [`super::json`] is its form on disk, and [`super::recorder`] writes it while it happens.
+//! The client-side checkers mostly need only a [`History`]. A [`Run`] adds the program, the seed and the timeline of
+//! faults for later inspection, and the few settings that are needed to check certain guarantees. [`super::json`]
+//! defines the file format, and [`super::recorder`] writes it while the run is in progress.
 
 use std::collections::BTreeMap;
 
@@ -10,115 +10,117 @@ use serde::{Deserialize, Serialize};
 
 use super::{History, Mode, transactions::Transaction};
 
-/// The number of the format that [`super::json`] writes and reads.
+/// The version of the file format that [`super::json`] reads and writes.
 pub const FORMAT: u32 = 1;
 
-/// A run: its description, its operations and its events.
+/// A test run: its metadata, client operations and cluster events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run {
-    /// The description.
+    /// The run's metadata, such as its seed and settings.
     pub about: RunMetadata,
-    /// The operations.
+    /// The run's single-key operations.
     pub history: History,
-    /// The transactions on lists. Their keys are not those of the operations.
+    /// The run's list-append transactions. They use different keys than the single-key operations.
     pub transactions: Vec<Transaction>,
-    /// The events of the cluster, faults included, in the order of the file.
+    /// The cluster events, including injected faults, in file order.
     pub events: Vec<RunEvent>,
 }
 
-/// The description of a run.
+/// Describes how a test run was produced. This is the `about` line of a run file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunMetadata {
-    /// The format of the file: [`FORMAT`].
+    /// The version of the file format, which must be [`FORMAT`].
     pub format: u32,
-    /// The program that made the history.
+    /// The name of the program that recorded the history.
     pub program: String,
-    /// Its version.
+    /// The version of the program that recorded the history.
     pub version: String,
-    /// The seed of the program's choices.
+    /// The seed for the program's random choices.
     pub seed: u64,
-    /// The workload's name. `append` and `counter` define how values are read (see [`super::json`]).
+    /// The name of the workload. The checkers interpret values in the `append` and `counter` workloads (see
+    /// [`super::json`]).
     pub workload: String,
-    /// The nodes as people name them: addresses, or `n1`. Events name a node by its number, from 1.
+    /// Display names of the nodes, such as addresses or `n1`. Events refer to a node by its 1-based index in this list.
     pub nodes: Vec<String>,
-    /// How many shards the cluster has, the meta shard not counted; 0 if it is not known.
+    /// Number of shards in the cluster, excluding the meta shard, or 0 if unknown.
     pub shards: u64,
-    /// When the run began, in the form of RFC 3339.
+    /// The start time of the run, in RFC 3339 format.
     pub started: String,
-    /// The settings that judges need.
+    /// The cluster and workload settings that the checkers need.
     pub settings: Settings,
 }
 
-/// The settings of a cluster and a load that judges need.
+/// The cluster and workload settings that are needed to check a run's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// The moment of acknowledgement of writes that don't name one.
+    /// The durability mode of writes that don't specify one.
     pub durability: Durability,
-    /// Whether writes carried session numbers. Then each takes effect at most once.
+    /// Whether writes carried session sequence numbers, which guarantee that each write takes effect at most once.
     pub sessions: bool,
-    /// Maximum difference between the rate of a node's clock and that of the history's clock, in millionths.
+    /// Maximum drift of a node's clock against the history's clock, in parts per million.
     pub clock_drift_ppm: u64,
-    /// Microseconds that are added to every age that a node tells, for the rounding of its unit.
+    /// Microseconds added to every age that a node reports, to allow for rounding.
     pub age_slack_micros: u64,
-    /// Maximum number of async writes of a shard that a leader may have acknowledged and not committed.
+    /// Maximum number of async writes per shard that a leader may have acknowledged but not yet committed.
     pub async_commands_max: u64,
-    /// Further settings, shown as they are.
+    /// All other settings, which reports display unchanged.
     #[serde(flatten)]
     pub others: BTreeMap<String, serde_json::Value>,
 }
 
-/// [`Mode`] as the format spells it.
+/// The serialized form of a write's durability [`Mode`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// After a majority has synced it.
+    /// Writes are acknowledged after a quorum has synced them.
     #[default]
     Sync,
-    /// From the leader's memory.
+    /// Writes are acknowledged as soon as they are in the leader's memory.
     Async,
 }
 
-/// An event of the cluster, which may be a fault that was made.
+/// Something that happened to the cluster during a run, such as an injected fault or a leader change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunEvent {
-    /// Its beginning, in microseconds since the run began.
+    /// When the event started, in microseconds since the start of the run.
     pub from_micros: u64,
-    /// Its end; `None` if it was a single moment, or never ended.
+    /// When the event was over, in microseconds since the start of the run. `None` if it was instantaneous or never
+    /// finished.
     pub until_micros: Option<u64>,
-    /// The event.
+    /// The kind of event and its details.
     pub what: RunEventData,
 }
 
-/// The kinds of events.
+/// The kind and details of a cluster event in a test run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunEventData {
     /// A fault was injected.
     Fault {
-        /// The short name of its kind, such as `kill` or `partition`.
+        /// A short name for the kind of fault, such as `kill` or `partition`.
         name: String,
-        /// The nodes that it concerned, from 1.
+        /// The 1-based indexes of the affected nodes.
         nodes: Vec<u64>,
-        /// Details for people.
+        /// A human-readable description of the fault.
         detail: String,
     },
-    /// A node was seen to lead a shard.
+    /// A node was observed to be the leader of a shard.
     Leader {
-        /// The shard.
+        /// The id of the shard that the node leads.
         shard: u64,
-        /// The node, from 1.
+        /// The 1-based index of the leader's node.
         node: u64,
-        /// The term in which it leads.
+        /// The leader's Raft term.
         term: u64,
     },
-    /// No fault is made from here on, and linearizable gets read every key that was written. All acknowledged writes
-    /// must be there.
+    /// The final reads start: no more faults are injected, and every key that was written is read with a linearizable
+    /// get. All acknowledged writes must be present.
     FinalReads {
-        /// The number of the first event (as in [`super::Moment`]) that belongs to them.
+        /// The first event number (see [`super::Moment`]) that belongs to the final reads.
         event: u64,
     },
-    /// Any other remark for readers.
+    /// A free-form remark for people who read the report.
     Note(String),
 }
 
@@ -139,7 +141,7 @@ impl Default for RunMetadata {
 }
 
 impl Default for Settings {
-    /// The settings of a kv cluster with its defaults on one machine, where all nodes share one clock.
+    /// Returns the settings of a default kv cluster on a single machine, where all nodes share one clock.
     fn default() -> Self {
         Self {
             durability: Durability::Sync,
@@ -153,7 +155,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// An age that a node told, converted to the clock of the history. It is never less than the real age.
+    /// Converts an age reported by a node to the history's clock, allowing for drift and rounding. The result is never
+    /// less than the true age.
     #[must_use]
     pub fn age_micros(&self, told_micros: u64) -> u64 {
         let drift = u128::from(told_micros) * u128::from(self.clock_drift_ppm) / 1_000_000;
@@ -172,7 +175,8 @@ impl From<Durability> for Mode {
 }
 
 impl Run {
-    /// The number of the event (as in [`super::Moment`]) with which the final reads begin, if the run has any.
+    /// Returns the event number (see [`super::Moment`]) at which the final reads start, or `None` if the run has no
+    /// final reads.
     #[must_use]
     pub fn final_reads_from(&self) -> Option<u64> {
         self.events
@@ -181,15 +185,15 @@ impl Run {
             .max()
     }
 
-    /// Whether the run records its faults. That is known of runs with a fault and of all runs of `chaos`. In any other
-    /// run without faults, there may have been none, or nothing recorded them.
+    /// Checks whether the run is known to record its faults. That is the case if it contains a fault or was produced by
+    /// `chaos`. Any other run may have had no faults, or faults that nothing recorded.
     #[must_use]
     pub fn records_faults(&self) -> bool {
         self.about.program == "chaos"
             || self.events.iter().any(|event| matches!(event.what, RunEventData::Fault { .. }))
     }
 
-    /// The moment of the last event, in microseconds since the run began.
+    /// Returns the last timestamp of any operation, transaction or event, in microseconds since the start of the run.
     #[must_use]
     pub fn until_micros(&self) -> u64 {
         let operations = self

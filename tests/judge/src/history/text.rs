@@ -1,9 +1,10 @@
-//! A history as text, one line per operation, and its reader, so that a failing history is kept and judged again.
+//! Prints and parses a history as text, one line per operation, so that a failing history can be saved and rechecked.
 //!
 //! `7 c2 120@3500 put k1 v7 if=rev:4 previous sync 1/2/9 => 131@4100 written 6 entry:4:v3 1/2/33`
 //!
-//! The line has the number, the client, event@micros of the call, the call, session stamps (shard/session/sequence),
-//! then the answer with its moment, or `=> never`. Reading never panics, whatever the text.
+//! A line contains the operation id, the client, the invocation time as event@micros, the request, and any request ids
+//! as shard/session/sequence. It continues with the time and contents of the response, or with `=> never` if there was
+//! none. Parsing never panics on any input.
 
 use std::fmt;
 
@@ -113,7 +114,7 @@ fn token_text(token: &Token) -> String {
 impl std::str::FromStr for History {
     type Err = ReadError;
 
-    /// Reads the output of [`History`]'s `Display`. Empty lines and lines that begin with `#` are skipped.
+    /// Parses the `Display` output of a [`History`]. Empty lines and lines that start with `#` are skipped.
     fn from_str(text: &str) -> Result<Self, ReadError> {
         let mut operations = Vec::new();
         for (number, line) in text.lines().enumerate() {
@@ -129,7 +130,7 @@ impl std::str::FromStr for History {
     }
 }
 
-/// The words of one line, read from left to right.
+/// Parses an operation from the whitespace-separated words of a history line.
 struct LineParser<'a> {
     rest: std::iter::Peekable<std::str::SplitAsciiWhitespace<'a>>,
 }
@@ -298,7 +299,7 @@ fn three_numbers(word: &str) -> Parsed<[u64; 3]> {
 pub(super) mod tests {
     use super::*;
 
-    /// Calls and answers of every form.
+    /// A sample history that covers every kind of request and response.
     pub(in super::super) const SAMPLE: &str = "\
 0 c1 1@0 put k1 v0 sync 1/2/9 => 4@900 written 6 entry:4:v3 1/2/33
 1 c2 2@0 put k\\x20\\x7e v1 if=absent previous async => 5@950 accepted 1/2/34
@@ -345,7 +346,7 @@ pub(super) mod tests {
     fn damaged_lines_are_refused_with_their_number() {
         for line in SAMPLE.lines() {
             for cut in (0..line.len()).filter(|cut| line.is_char_boundary(*cut)) {
-                // A truncated line is refused, or happens to be a valid shorter line. It never panics.
+                // A truncated line is either rejected or happens to be a valid shorter line. Parsing never panics.
                 if let Ok(history) = line[..cut].parse::<History>() {
                     assert_eq!(history.to_string().trim_end(), line[..cut].trim_end());
                 }

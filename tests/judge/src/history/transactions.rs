@@ -1,57 +1,59 @@
-//! Transactions that append to lists and read them.
+//! Transactions for the list-append workload, which append to lists and read them.
 //!
-//! No element is appended to a key twice. So one read of a list reveals who wrote it, and in which order.
+//! No element is appended to the same key twice, so a single read of a list reveals which transactions wrote it, and in
+//! what order.
 
 use std::fmt;
 
 use super::{End, Moment, Name};
 
-/// A longer list is shown by its last elements.
+/// Maximum number of list elements to display. Longer lists are shortened to their last elements.
 const ELEMENTS_SHOWN_MAX: usize = 8;
 
-/// One transaction of one client.
+/// A client's list-append transaction, as recorded in a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Its number.
+    /// The transaction's id within the history.
     pub id: u64,
-    /// The line of its call, if it is from a history of Jepsen.
+    /// The line number of the invocation, if the transaction comes from a Jepsen history.
     pub line: Option<usize>,
-    /// The client that called.
+    /// The id of the client that ran the transaction.
     pub client: u64,
-    /// The moment of the call.
+    /// When the client invoked the transaction.
     pub invoked: Moment,
-    /// The moment and kind of the answer; `None` if no answer came.
+    /// When the transaction completed and with what outcome, or `None` if there was no response.
     pub completed: Option<(Moment, End)>,
-    /// What it does, in order.
+    /// The transaction's reads and appends, in order.
     pub steps: Vec<Step>,
 }
 
-/// A part of a transaction.
+/// A single read or append within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Adds an element to the end of a key's list.
+    /// Appends an element to a key's list.
     Append(Name, Element),
-    /// Reads a key's list. The list counts only if the transaction ended with [`End::Ok`].
+    /// Reads a key's list. The list is only meaningful if the transaction's outcome is [`End::Ok`].
     Read(Name, Vec<Element>),
 }
 
-/// An element of a list. Nearly all are numbers, which need no allocation.
+/// A list element in the list-append workload. Nearly all elements are integers, which need no allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Element {
-    /// A whole number.
+    /// An integer element.
     Number(i64),
-    /// Anything else.
+    /// Any element that is not an integer.
     Text(Name),
 }
 
 impl Transaction {
-    /// How it ended. Without an answer, the outcome is unknown.
+    /// Returns the transaction's outcome, which is unknown if there was no response.
     #[must_use]
     pub fn end(&self) -> End {
         self.completed.map_or(End::Info, |(_, end)| end)
     }
 
-    /// Takes the steps of a successful answer, which have the lists that were read.
+    /// Replaces the steps with those of a successful response, which include the lists that were read. Fails if they
+    /// don't match the invocation's steps.
     pub(super) fn fill(&mut self, answered: Vec<Step>) -> Result<(), String> {
         let is_same = |pair: (&Step, &Step)| match pair {
             (Step::Read(asked, _), Step::Read(answered, _)) => asked == answered,
@@ -64,7 +66,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Its name, its origin and its outcome.
+    /// Returns a heading for reports with the transaction's id, origin and outcome.
     #[must_use]
     pub fn heading(&self) -> String {
         let origin = match self.line {
@@ -79,7 +81,7 @@ impl Transaction {
         format!("T{} ({origin}, {outcome})", self.id)
     }
 
-    /// Its steps in words.
+    /// Returns a human-readable description of each of the transaction's steps.
     #[must_use]
     pub fn describe_steps(&self) -> Vec<String> {
         let words = self.steps.iter().map(|step| match step {
@@ -92,7 +94,7 @@ impl Transaction {
 }
 
 impl Step {
-    /// The key that is read or written.
+    /// Returns the key that the step reads or appends to.
     #[must_use]
     pub fn key(&self) -> &Name {
         let (Self::Append(key, _) | Self::Read(key, _)) = self;

@@ -1,65 +1,66 @@
-//! Runs of real processes: a JSON object per line, with the settings and the verdict.
+//! Records of chaos runs on real processes. Each line is a JSON object with one run's settings and results.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// One run.
+/// The settings and results of one chaos run, stored as one line in `chaos.jsonl`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Line {
-    /// The day (UTC), as 2026-11-21.
+    /// The date of the run in UTC, for example 2026-11-21.
     pub date: String,
-    /// The version of the server.
+    /// The version of the server under test.
     pub version: String,
-    /// The seed of the faults.
+    /// The seed used to generate the faults.
     pub seed: u64,
-    /// Number of nodes.
+    /// Number of nodes in the cluster.
     pub nodes: usize,
-    /// Whether each node had a network namespace.
+    /// Whether each node ran in its own network namespace.
     pub namespaces: bool,
-    /// The nemeses.
+    /// The names of the enabled nemeses (fault injectors).
     pub nemeses: Vec<String>,
-    /// The workloads of the clients.
+    /// The workloads that the clients ran.
     pub workload: String,
-    /// Seconds in which faults were made.
+    /// Duration of the fault injection phase, in seconds.
     pub secs: u64,
-    /// The number of faults of each kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// The number of operations of clients.
+    /// Number of client operations in the run.
     pub operations: u64,
-    /// Milliseconds from each kill of the busiest node to the first write to each shard that it had led.
+    /// Failover times in milliseconds, measured from each kill of the busiest node to the first write to each shard
+    /// that the node led.
     pub failover_ms: Vec<u64>,
-    /// The promises that were broken.
+    /// The guarantees that the run violated.
     pub violations: Vec<String>,
 }
 
-/// Reads a file.
+/// Parses a file of chaos run records, one per line.
 ///
 /// # Errors
-/// The first invalid line, with the reason.
+/// Returns the number of the first invalid line, and the reason it is invalid.
 pub fn read_all(text: &str) -> Result<Vec<Line>, String> {
     let lines = text.lines().enumerate();
     lines.map(|(at, line)| serde_json::from_str(line).map_err(|error| format!("line {}: {error}", at + 1))).collect()
 }
 
-/// The sum of many runs.
+/// Totals over a set of chaos runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
-    /// The number of runs.
+    /// Number of runs included in the totals.
     pub runs: u64,
-    /// Seconds in which faults were made.
+    /// Total duration of fault injection, in seconds.
     pub secs: u64,
-    /// The number of operations of clients.
+    /// Total number of client operations.
     pub operations: u64,
-    /// The number of faults of each kind.
+    /// Total number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// The number of runs that broke a promise.
+    /// Number of runs that violated at least one guarantee.
     pub violated: u64,
 }
 
 impl Sum {
-    /// The sum of these runs.
+    /// Computes the totals of the given runs.
     pub fn of<'a>(lines: impl IntoIterator<Item = &'a Line>) -> Self {
         let mut sum = Self::default();
         for line in lines {
@@ -74,7 +75,7 @@ impl Sum {
         sum
     }
 
-    /// The number of faults of all kinds.
+    /// Returns the total number of injected faults across all kinds.
     #[must_use]
     pub fn faults_of_all_kinds(&self) -> u64 {
         self.faults.values().sum()

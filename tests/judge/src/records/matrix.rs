@@ -1,22 +1,22 @@
-//! The fault matrix: each kind of fault, how the tests make it, which promises they check, and whether the
-//! records have it.
+//! The fault matrix. For each kind of fault, it lists how the tests inject it, which guarantees they check, and whether
+//! any recorded run included it.
 
 use std::{collections::BTreeMap, fmt::Write};
 
-/// A kind of fault that could break the promise.
+/// A row of the fault matrix: one kind of fault that could violate a guarantee, and how it is tested.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// Its description.
+    /// A description of the fault.
     pub fault: &'static str,
-    /// The names under which `sim` counts it.
+    /// The names of the `sim` fault counters for this fault.
     pub simulated: &'static [&'static str],
-    /// A further way in which the simulator makes it, or the only one if `sim` does not count it.
+    /// Another way in which the simulator produces the fault, or the only way if `sim` has no counter for it.
     pub simulated_note: &'static str,
-    /// The names under which `chaos` counts it.
+    /// The names of the `chaos` fault counters for this fault.
     pub real: &'static [&'static str],
-    /// Another test of it on real processes, or a limit of the one that is counted.
+    /// Another test of the fault on real processes, or a limitation of the `chaos` fault.
     pub real_note: &'static str,
-    /// The promises that are checked under it, by the letters of docs/reliability.md.
+    /// The guarantees that are checked under this fault, abbreviated with the letters from docs/reliability.md.
     pub checks: &'static str,
 }
 
@@ -33,7 +33,7 @@ const fn row(
     Row { fault, simulated, simulated_note, real, real_note, checks }
 }
 
-/// All rows.
+/// The rows of the fault matrix.
 pub const ROWS: &[Row] = &[
     row("one process killed", &["kill", "crash-loop"], "", &["kill"], "", "L S O R D A"),
     row("all killed at once", NONE, "as several kills", &["kill-all"], "", "L S O R D A"),
@@ -164,7 +164,8 @@ pub const ROWS: &[Row] = &[
     row("garbage from disk or network; floods", NONE, "fuzzing", NONE, "`attack`", "B, no panic"),
 ];
 
-/// The matrix with "yes" for each fault that a recorded run has made.
+/// Renders the fault matrix as a Markdown table. A cell reads "yes" if the given counts show that a recorded run
+/// injected the fault.
 #[must_use]
 pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) -> String {
     let mut table = "| fault | simulated | real processes | checked |\n|---|---|---|---|\n".to_owned();

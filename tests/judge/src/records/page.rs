@@ -1,25 +1,25 @@
-//! The parts of docs/reliability.md that are generated from the records.
+//! Generates parts of docs/reliability.md from the test records.
 //!
-//! Each stands between `<!-- records: NAME -->` and `<!-- end -->`. [`regenerate`] writes these parts, and leaves the rest of
-//! the page alone.
+//! Each generated part lies between `<!-- records: NAME -->` and `<!-- end -->`. [`regenerate`] replaces these parts
+//! and leaves the rest of the page unchanged.
 
 use std::fmt::Write;
 
 use super::{chaos, matrix, simulated::Campaign};
 
-/// The texts of the files in `tests/records`.
+/// The contents of the record files in `tests/records`.
 #[derive(Clone, Copy, Debug)]
 pub struct Records<'a> {
-    /// `simulated.txt`.
+    /// The contents of `simulated.txt`, which lists simulation campaigns.
     pub simulated: &'a str,
-    /// `chaos.jsonl`.
+    /// The contents of `chaos.jsonl`, which lists runs on real processes.
     pub chaos: &'a str,
 }
 
-/// The page with the current fault matrix.
+/// Returns `page` with its fault matrix regenerated from the records.
 ///
 /// # Errors
-/// An invalid record, a marker with an unknown name, or a marker without an end.
+/// Fails if a record is invalid, or if a marker has an unknown name or is not terminated.
 pub fn regenerate(page: &str, records: &Records<'_>) -> Result<String, String> {
     let simulated = Campaign::sum(&Campaign::read_all(records.simulated)?);
     let runs = chaos::read_all(records.chaos)?;
@@ -30,10 +30,11 @@ pub fn regenerate(page: &str, records: &Records<'_>) -> Result<String, String> {
     })
 }
 
-/// The page with the text of `part(NAME)` between each `<!-- KIND: NAME -->` and its `<!-- end -->`.
+/// Returns `page` with the text between each `<!-- KIND: NAME -->` marker and its `<!-- end -->` replaced by
+/// `part(NAME)`.
 ///
 /// # Errors
-/// That of `part`, or a marker without an end.
+/// Fails if `part` fails or a marker is not terminated.
 pub fn with_parts(page: &str, kind: &str, part: impl Fn(&str) -> Result<String, String>) -> Result<String, String> {
     let marker = format!("<!-- {kind}: ");
     let mut filled = String::with_capacity(page.len());

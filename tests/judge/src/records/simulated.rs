@@ -1,27 +1,27 @@
-//! Simulated campaigns, one per line: the first and the last seed, simulated hours, the number of failed runs, and
-//! faults by kind.
+//! Records of simulation campaigns, one per line. A line has the first and last seed, the simulated hours, the failed
+//! runs, and the fault counts by kind:
 //!
 //! `seeds 1000000..1004299 hours 95.34 failed 1 (1001399) crash 17999 crash-all 4318`
 
 use std::collections::BTreeMap;
 
-/// One campaign, or several that were added up.
+/// The totals of a simulation campaign (a long series of seeds), or of several campaigns combined.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Campaign {
-    /// The first seed.
+    /// The first seed of the campaign.
     pub first: u64,
-    /// The last seed.
+    /// The last seed of the campaign, inclusive.
     pub last: u64,
-    /// Simulated hours.
+    /// Total simulated time, in hours.
     pub hours: f64,
-    /// The seeds that failed.
+    /// The seeds whose runs failed.
     pub failed: Vec<u64>,
-    /// The number of faults of each kind.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<String, u64>,
 }
 
 impl Campaign {
-    /// Reads a line; `None` if it is no campaign.
+    /// Parses a campaign from one line, or returns `None` if the line is malformed.
     #[must_use]
     pub fn read(line: &str) -> Option<Self> {
         let mut words = line.strip_prefix("seeds ")?.split_whitespace().peekable();
@@ -45,16 +45,16 @@ impl Campaign {
         (!campaign.hours.is_nan()).then_some(campaign)
     }
 
-    /// Reads a file. Lines that begin with `#` are comments.
+    /// Parses a file of campaigns, skipping empty lines and comments that start with `#`.
     ///
     /// # Errors
-    /// The first line that is no campaign.
+    /// Returns a message that quotes the first malformed line.
     pub fn read_all(text: &str) -> Result<Vec<Self>, String> {
         let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
         lines.map(|line| Self::read(line).ok_or_else(|| format!("not a campaign: {line}"))).collect()
     }
 
-    /// The sum of all campaigns.
+    /// Combines the given campaigns into a single total.
     #[must_use]
     pub fn sum(campaigns: &[Self]) -> Self {
         let mut sum = campaigns.first().cloned().unwrap_or_default();

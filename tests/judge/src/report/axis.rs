@@ -1,4 +1,4 @@
-//! The time axis that all pictures of a page share, with its ticks, the shaded faults, and the final reads.
+//! The time axis shared by all charts in a report, with its ticks, shaded faults, and the marker for the final reads.
 
 use super::svg::{line, rect, text};
 use crate::{
@@ -6,14 +6,14 @@ use crate::{
     history::run::{Run, RunEvent, RunEventData},
 };
 
-/// Width of every picture.
+/// Width of each chart, in pixels.
 pub(super) const WIDTH: f64 = 1_056.0;
-/// The left end of the axis, with room for names before it.
+/// The x coordinate at which the time axis starts. The margin to its left holds labels.
 pub(super) const LEFT: f64 = 104.0;
-/// The right end of the axis.
+/// The x coordinate of the right edge of the time axis.
 pub(super) const END: f64 = WIDTH - 24.0;
 
-/// Time from left to right.
+/// A horizontal time axis that spans an entire run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Axis {
     pub(super) until_micros: u64,
@@ -24,18 +24,19 @@ impl Axis {
         Self { until_micros: until_micros.max(1) }
     }
 
-    /// The position of a moment.
+    /// Returns the x coordinate of a timestamp.
     pub(super) fn x(&self, micros: u64) -> f64 {
         LEFT + (END - LEFT) * (micros.min(self.until_micros) as f64 / self.until_micros as f64)
     }
 
-    /// Where a fault ends. kv-test gives no end to one that was never undone; other programs may mean a single moment.
+    /// Returns the time up to which a fault is drawn. If the fault has no end time, kv's own tools mean that it was
+    /// never healed, so it extends to the end of the run. For other programs, it is treated as instantaneous.
     pub(super) fn end_micros(&self, run: &Run, fault: &RunEvent) -> u64 {
         let is_own = matches!(run.about.program.as_str(), "chaos" | "check");
         fault.until_micros.unwrap_or(if is_own { self.until_micros } else { fault.from_micros })
     }
 
-    /// Vertical lines at round times over a height, each with its time below.
+    /// Renders vertical grid lines from `top` to `bottom` at round times, each with a time label below it.
     pub(super) fn ticks(&self, top: f64, bottom: f64) -> String {
         let step = self.step_micros();
         let tick = |micros: u64| {
@@ -46,13 +47,14 @@ impl Axis {
         (0..=self.until_micros / step).map(|number| tick(number * step)).collect()
     }
 
-    /// A round step that divides the whole into about ten parts.
+    /// Returns a round tick interval that divides the axis into about ten parts.
     fn step_micros(&self) -> u64 {
         let decades = (0..12).flat_map(|decade| [1, 2, 5].map(|step| step * 10_u64.pow(decade)));
         decades.into_iter().find(|step| self.until_micros / step <= 12).unwrap_or(u64::MAX)
     }
 
-    /// The faults of a run as shaded areas over a height, and a line at the beginning of the final reads.
+    /// Renders the run's faults as shaded bands from `top` to `bottom`, and a vertical line where the final reads
+    /// start.
     pub(super) fn bands(&self, run: &Run, top: f64, bottom: f64) -> String {
         let mut svg = String::new();
         for event in &run.events {
@@ -70,7 +72,7 @@ impl Axis {
     }
 }
 
-/// A round time as a short text.
+/// Formats a round duration compactly for use as a tick label.
 fn round(micros: u64) -> String {
     match micros {
         _ if micros.is_multiple_of(60_000_000) => format!("{} min", micros / 60_000_000),

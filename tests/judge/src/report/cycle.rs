@@ -1,6 +1,7 @@
-//! An anomaly of transactions: a box for each, an arrow to the one that must follow it, and an arrow back to the first.
+//! Renders a transaction anomaly as a dependency cycle: a box for each transaction, an arrow to the transaction that
+//! must follow it, and an arrow back to the first.
 //!
-//! It is drawn with HTML and borders instead of SVG, so that the browser wraps keys and lists of any length.
+//! This uses HTML and CSS borders instead of SVG, so that the browser can wrap keys and lists of any length.
 
 use super::svg::escaped;
 use crate::checkers::{Guarantee, appends::Anomaly, cycles::Dependency};
@@ -16,7 +17,7 @@ pub(super) const STYLE: &str = "
 .cycle:after{left:34px;top:14px;border:7px solid transparent;border-left:11px solid var(--bad)}
 ";
 
-/// The section of one anomaly.
+/// Renders the HTML section for one transaction anomaly.
 pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
     let mut edges = anomaly.cycle.iter().zip(&anomaly.explanation);
     let mut explanation = String::new();

@@ -1,4 +1,4 @@
-//! Two pictures with lanes over time: the faults, and the leaders of the shards.
+//! Renders two timeline charts with horizontal lanes: injected faults, and shard leaders.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +15,16 @@ const TOP: f64 = 44.0;
 const BOTTOM: f64 = 32.0;
 const FAULT_LANE: f64 = 26.0;
 const SHARD_LANE: f64 = 17.0;
-/// Maximum number of lanes for shards. More could not be told apart.
+/// Maximum number of shards shown in the leader chart. More lanes would be indistinguishable.
 const SHARDS_SHOWN_MAX: usize = 64;
-/// Nodes from this one on share a colour.
+/// Number of node colours. Nodes with this index or higher share the last colour.
 const COLOURS: u64 = 7;
 
-/// A fault in the picture: its beginning, its end, and its tooltip.
+/// A fault's bar in the fault chart: its start time, end time and tooltip.
 type FaultSpan = (u64, u64, String);
 
-/// The faults, with a lane for each kind. Empty if there were none.
+/// Renders the fault chart, with one lane per kind of fault and one for notes. Returns an empty string if the run has
+/// neither.
 pub(super) fn faults(run: &Run, axis: &Axis) -> String {
     let mut lanes: BTreeMap<&str, Vec<FaultSpan>> = BTreeMap::new();
     let mut notes = Vec::new();
@@ -76,10 +77,11 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
     svg + "</svg>\n"
 }
 
-/// The time of one leader: its beginning, the term, the node.
+/// A leader's bar in the leader chart: its start time, Raft term and node.
 type LeaderSpan = (u64, u64, u64);
 
-/// The leaders, with a lane for each shard, coloured by node. Empty if none are known.
+/// Renders the leader chart, with one lane per shard, coloured by the leader's node. Returns an empty string if the run
+/// recorded no leaders.
 pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
     let mut shards: BTreeMap<u64, Vec<LeaderSpan>> = BTreeMap::new();
     for event in &run.events {
@@ -108,7 +110,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
             let until = leader_spans.get(i + 1).map_or(axis.until_micros, |(next, ..)| *next);
             let (x, to) = (axis.x(*from), axis.x(until));
             let tooltip = format!("{} leads shard {shard} in term {term} from {}", node_name(run, *node), span(*from));
-            // A gap of a pixel shows a new term even if the node stays the same.
+            // Leave a one-pixel gap, so that a new term is visible even if the same node stays leader.
             svg += &rect(&class(*node), x, y + 2.5, (to - x - 1.0).max(1.0), SHARD_LANE - 5.0, &tooltip);
         }
         y += SHARD_LANE;

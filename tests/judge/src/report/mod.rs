@@ -1,8 +1,8 @@
-//! A run as one HTML page with pictures inside, which needs only a browser.
+//! Renders a test run as a self-contained HTML page with inline charts.
 //!
-//! The verdict is on top, with the operations that broke a promise. Below it are pictures with a common time axis:
-//! faults, operations by their outcome, latency, and the leaders of the shards. So a reader can look down from a fault
-//! to its effects.
+//! The overall result is at the top, along with any operations that violated a guarantee. Below it are charts of
+//! faults, operations by outcome, latency, and shard leaders. They share a time axis, so a reader can look straight
+//! down from a fault to its effects.
 
 pub mod svg;
 
@@ -26,7 +26,8 @@ use crate::{
     history::run::{Run, RunEventData},
 };
 
-/// The page of a run. `outcome` includes the problems of `judged`, and `command` judges the history again.
+/// Renders the HTML report for a run. `outcome` must include the problems in `judged`. `command` is displayed as the
+/// way to recheck the history.
 #[must_use]
 pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
@@ -36,7 +37,7 @@ pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) 
     let mut body = banner(judged, outcome);
     body +=
         &format!("<h1>{}</h1>\n<p class=\"lead\">{}</p>\n", escaped(&heading(run)), escaped(&text::about(run)[0].1));
-    // A history of Jepsen need not have times.
+    // Jepsen histories don't always have timestamps.
     let has_times = run.until_micros() > 0;
     if has_times {
         body += &tiles(run, &slices);
@@ -75,7 +76,7 @@ pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) 
     )
 }
 
-/// The class and the sign of a verdict.
+/// Returns the CSS class and the symbol that represent a check result.
 fn marks(verdict: Verdict) -> (&'static str, &'static str) {
     match verdict {
         Verdict::Ok => ("ok", "&#10003;"),
@@ -176,7 +177,7 @@ fn settings(run: &Run) -> String {
         row(label, text);
     }
     row("nodes", about.nodes.join(", "));
-    // These settings bear only on operations on single keys.
+    // These settings only apply to single-key operations.
     if !run.history.operations().is_empty() {
         row("durability", format!("{:?}", settings.durability).to_lowercase());
         row("clock drift allowed", format!("{} ppm", settings.clock_drift_ppm));
@@ -191,7 +192,7 @@ fn settings(run: &Run) -> String {
     format!("<div class=\"wide\"><table>{rows}</table></div>\n")
 }
 
-/// Colours that people with colour blindness can tell apart (after Okabe and Ito), for light and dark pages.
+/// The report's stylesheet, with light and dark themes. The palette is colour-blind friendly (based on Okabe and Ito).
 const STYLE: &str = "
 :root{--paper:#fff;--ink:#1c2733;--faint:#68778a;--grid:#e6eaef;--card:#fafbfc;--band:#f0803c;--good:#0a7d55;--goodpaper:#e3f5ec;
 --bad:#b3261e;--badpaper:#fdeaea;--doubt:#8a6100;--doubtpaper:#fff4d9;--ok:#56b4e9;--fail:#8a97a6;--unknown:#e69f00;--p50:#0072b2;--p99:#d55e00;

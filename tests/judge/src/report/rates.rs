@@ -1,4 +1,4 @@
-//! Two pictures over time: operations by their outcome, and latency.
+//! Renders two time series charts: throughput by outcome, and latency.
 
 use super::{
     axis::{Axis, END, LEFT, WIDTH},
@@ -11,12 +11,13 @@ const HEIGHT: f64 = 236.0;
 const TOP: f64 = 44.0;
 const BOTTOM: f64 = HEIGHT - 32.0;
 
-/// The lower and the upper end of a layer in a slice.
+/// A function that returns the lower and upper bounds of one layer of a stacked chart for a time slice.
 type LayerBounds = fn(&Slice) -> (u64, u64);
-/// A latency of a slice.
+/// A function that returns one latency percentile of a time slice, in microseconds.
 type Latency = fn(&Slice) -> Option<u64>;
 
-/// Operations a second: successful ones below, the others on top.
+/// Renders a stacked chart of operations per second, with successful operations at the bottom and the other outcomes on
+/// top.
 pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let sum = |slice: &Slice| slice.ok + slice.fail + slice.unknown;
     let most = slices.all.iter().map(sum).max().unwrap_or_default();
@@ -42,7 +43,8 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
     svg + "</svg>\n"
 }
 
-/// The area between two counts of each slice, in steps.
+/// Renders one layer of a stacked chart as a stepped area between the two counts that `ends` returns for each time
+/// slice.
 fn layer(class: &str, slices: &Slices, axis: &Axis, ends: LayerBounds, y: &impl Fn(f64) -> f64) -> String {
     let mut there = String::new();
     let mut back = Vec::new();
@@ -59,7 +61,7 @@ fn layer(class: &str, slices: &Slices, axis: &Axis, ends: LayerBounds, y: &impl 
     if is_empty { String::new() } else { format!(r#"<path class="{class}" d="{there}{}Z"/>"#, back.concat()) }
 }
 
-/// Latency of successful operations, on a logarithmic scale.
+/// Renders a chart of the median and p99 latency of successful operations, on a logarithmic scale.
 pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let ms = |micros: u64| micros.max(1) as f64 / 1e3;
     let all = slices.all.iter().flat_map(|slice| [slice.p50_micros, slice.p99_micros]).flatten();
@@ -76,7 +78,7 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
         let mut path = String::new();
         let mut goes_on = false;
         for slice in &slices.all {
-            // The line is interrupted where no operation succeeded, since there is no latency.
+            // Leave a gap in the line where no operation succeeded, since there is no latency to plot.
             let Some(micros) = of(slice) else {
                 goes_on = false;
                 continue;
@@ -84,7 +86,7 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
             let x = axis.x(slice.from_micros.saturating_add(slices.slice_micros / 2));
             path += &format!("{}{x:.1},{:.1}", if goes_on { "L" } else { "M" }, y.at(ms(micros)));
             if !goes_on {
-                // A single slice is drawn as a dot.
+                // This makes an isolated slice visible as a dot.
                 path += "h0.1";
             }
             goes_on = true;
@@ -113,7 +115,7 @@ fn legend(entries: &[(&str, &str)]) -> String {
     svg
 }
 
-/// The tooltip of each slice.
+/// Renders a transparent rectangle over each time slice, with the slice's statistics as its tooltip.
 fn points(slices: &Slices, axis: &Axis) -> String {
     let mut svg = String::new();
     for slice in &slices.all {
@@ -135,7 +137,7 @@ fn points(slices: &Slices, axis: &Axis) -> String {
     svg
 }
 
-/// Round numbers from 0 to below the maximum.
+/// Returns evenly spaced, round tick values from 0 up to at most `most`.
 fn round_ticks(most: f64) -> Vec<f64> {
     let decades = (-1..12).flat_map(|decade| [1.0, 2.0, 5.0].map(|step| step * 10_f64.powi(decade)));
     let step = decades.into_iter().find(|step| most / step <= 5.0).unwrap_or(most);

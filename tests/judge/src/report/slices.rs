@@ -1,4 +1,4 @@
-//! The operations of a run in slices of time: outcomes and latencies.
+//! Groups a run's operations into time slices, with outcome counts and latency percentiles for each slice.
 
 use super::axis::Axis;
 use crate::{
@@ -6,10 +6,10 @@ use crate::{
     history::{End, run::Run},
 };
 
-/// Number of slices of a run. Each is some pixels wide.
+/// Number of time slices that a run is divided into. Each slice is a few pixels wide.
 const SLICES: u64 = 232;
 
-/// All slices of a run.
+/// A run's operation statistics, both per time slice and overall.
 #[derive(Debug)]
 pub(super) struct Slices {
     pub(super) all: Vec<Slice>,
@@ -18,7 +18,7 @@ pub(super) struct Slices {
     longest_gap_micros: u64,
 }
 
-/// The operations that ended in a slice of time.
+/// Outcome counts and latency percentiles for the operations that completed in one time slice.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slice {
     pub(super) from_micros: u64,
@@ -43,7 +43,7 @@ impl Slices {
         });
         let transactions = run.transactions.iter().map(|transaction| (transaction.invoked, transaction.completed));
         for (invoked, completed) in operations.chain(transactions) {
-            // An operation without an answer belongs to the slice of its call.
+            // An operation without a response is counted in the slice where it was invoked.
             let (at, end) = completed.unwrap_or((invoked, End::Info));
             let place = usize::try_from(at.micros / slice_micros).unwrap_or(usize::MAX).min(all.len() - 1);
             match end {
@@ -70,23 +70,23 @@ impl Slices {
         Self { all, slice_micros, latencies, longest_gap_micros }
     }
 
-    /// The latency that this share of all successful operations did not exceed.
+    /// Returns a latency quantile over all successful operations, in microseconds. `share` is between 0 and 1.
     pub(super) fn quantile(&self, share: f64) -> Option<u64> {
         quantile(&self.latencies, share)
     }
 
-    /// The longest time between two successful operations.
+    /// Returns the longest gap between two consecutive successful completions, in microseconds.
     pub(super) fn longest_gap_micros(&self) -> u64 {
         self.longest_gap_micros
     }
 
-    /// The rate per second for this number of operations in a slice.
+    /// Converts a count of operations in one time slice to a rate per second.
     pub(super) fn per_second(&self, count: u64) -> f64 {
         count as f64 * 1e6 / self.slice_micros as f64
     }
 }
 
-/// The value that this share of ascending values does not exceed.
+/// Returns the `share` quantile of values sorted in ascending order, or `None` if there are no values.
 fn quantile(ascending: &[u64], share: f64) -> Option<u64> {
     let last = ascending.len().checked_sub(1)?;
     ascending.get(((ascending.len() as f64 * share) as usize).min(last)).copied()

@@ -1,6 +1,6 @@
-//! The parts of SVG that plots need: scales, shapes, and text that can't break the page.
+//! SVG building blocks for charts: scales, shapes and escaped text.
 
-/// A logarithmic scale from values to places on the page.
+/// A logarithmic scale that maps values to chart coordinates.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
     least: f64,
@@ -10,8 +10,8 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// A scale between two positions on which all these values lie, with some room beyond them. Without values it
-    /// covers one decade.
+    /// Creates a scale between the coordinates `from` and `to` that covers all of `values`, with a margin on both
+    /// sides. Without any positive values, the scale covers one decade.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>, from: f64, to: f64) -> Self {
         let values: Vec<_> = values.into_iter().filter(|value| value.is_finite() && *value > 0.0).collect();
@@ -21,14 +21,15 @@ impl Scale {
         Self { least, most, from, to }
     }
 
-    /// The position of a value. A value that is not positive lies at the beginning.
+    /// Returns the coordinate of a value. Values that are not positive map to the start of the scale.
     #[must_use]
     pub fn at(&self, value: f64) -> f64 {
         let share = (value.max(self.least) / self.least).ln() / (self.most / self.least).ln();
         self.from + share.min(1.0) * (self.to - self.from)
     }
 
-    /// Round values on the scale: 1, 2 and 5 of each decade, or only 1 if it covers more than three.
+    /// Returns round tick values: 1, 2 and 5 times each power of ten, or only the powers of ten if the scale spans more
+    /// than three decades.
     #[must_use]
     pub fn ticks(&self) -> Vec<f64> {
         let steps: &[f64] = if self.most / self.least > 1_000.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
@@ -38,7 +39,7 @@ impl Scale {
     }
 }
 
-/// A number as people write it: 250, 12k, 0.05.
+/// Formats a number compactly, for example as 250, 12k or 0.05.
 #[must_use]
 pub fn short(value: f64) -> String {
     let with_unit = |value: f64, unit: &str| {
@@ -55,13 +56,13 @@ pub fn short(value: f64) -> String {
     }
 }
 
-/// Text that is safe between tags and in attributes.
+/// Escapes text for use in HTML or SVG elements and attributes.
 #[must_use]
 pub fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// A rectangle, with an optional tooltip.
+/// Renders an SVG rectangle, with a tooltip unless `tooltip` is empty.
 #[must_use]
 pub fn rect(class: &str, x: f64, y: f64, width: f64, height: f64, tooltip: &str) -> String {
     let width = width.max(0.0);
@@ -69,25 +70,25 @@ pub fn rect(class: &str, x: f64, y: f64, width: f64, height: f64, tooltip: &str)
     format!(r#"<rect class="{class}" x="{x:.1}" y="{y:.1}" width="{width:.1}" height="{height:.1}">{title}</rect>"#)
 }
 
-/// A line of text; `anchor` is start, middle or end.
+/// Renders a line of SVG text. `anchor` is `start`, `middle` or `end`.
 #[must_use]
 pub fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> String {
     format!(r#"<text x="{x:.1}" y="{y:.1}" text-anchor="{anchor}" class="{class}">{}</text>"#, escaped(words))
 }
 
-/// A straight line.
+/// Renders a straight SVG line between two points.
 #[must_use]
 pub fn line(class: &str, x1: f64, y1: f64, x2: f64, y2: f64) -> String {
     format!(r#"<line class="{class}" x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}"/>"#)
 }
 
-/// A dot, with an optional tooltip.
+/// Renders a small SVG circle with a tooltip, which may be empty.
 #[must_use]
 pub fn dot(class: &str, x: f64, y: f64, tooltip: &str) -> String {
     format!(r#"<circle class="{class}" cx="{x:.1}" cy="{y:.1}" r="4.5"><title>{}</title></circle>"#, escaped(tooltip))
 }
 
-/// Vertical lines of a scale over a height, each with its value below.
+/// Renders a vertical grid line from `top` to `bottom` at each of the scale's ticks, labelled below.
 #[must_use]
 pub fn vertical_grid(scale: &Scale, top: f64, bottom: f64) -> String {
     let tick = |value: f64| {
@@ -97,7 +98,7 @@ pub fn vertical_grid(scale: &Scale, top: f64, bottom: f64) -> String {
     scale.ticks().into_iter().map(tick).collect()
 }
 
-/// Horizontal lines of a scale over a width, each with its value to the left.
+/// Renders a horizontal grid line from `left` to `right` at each of the scale's ticks, labelled on the left.
 #[must_use]
 pub fn horizontal_grid(scale: &Scale, left: f64, right: f64) -> String {
     let tick = |value: f64| {

@@ -1,4 +1,4 @@
-//! The page shows the verdict and the pictures for which there is data, and loads nothing from the network.
+//! Tests that the HTML report shows the result and every chart that has data, and loads nothing from the network.
 
 use super::html;
 use crate::{

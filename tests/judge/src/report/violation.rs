@@ -1,7 +1,9 @@
-//! A broken promise: the operations that prove it, each as a bar from its call to its answer.
+//! Renders a violated guarantee. Each operation in the counterexample is drawn as a bar from its invocation to its
+//! completion.
 //!
-//! A minute may lie between two of these operations, and each may take a millisecond. So the moments are drawn in their
-//! order at equal distances, each with its time. Two bars overlap if the operations did.
+//! These operations can be a minute apart while each takes only a millisecond. Invocations and completions are
+//! therefore drawn in order at equal distances, labelled with their times, rather than to scale. Two bars overlap if
+//! the operations were concurrent.
 
 use super::{
     axis::WIDTH,
@@ -17,10 +19,10 @@ const END: f64 = WIDTH - 24.0;
 const TOP: f64 = 30.0;
 const ROW: f64 = 46.0;
 const BAR: f64 = 16.0;
-/// Maximum number of operations in the picture. The terminal's report also shows larger sets.
+/// Maximum number of operations drawn for a counterexample. The terminal report can show more.
 const SHOWN_MAX: usize = 24;
 
-/// The section of one violation.
+/// Renders the HTML section for one violated guarantee.
 pub(super) fn section(promise: Guarantee, violated: &Counterexample) -> String {
     let key = violated.key.as_ref().map(|key| format!("Key <b>{}</b>: ", escaped(key.as_str()))).unwrap_or_default();
     format!(
@@ -47,7 +49,7 @@ fn picture(operations: &[Operation]) -> String {
     let mut svg = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img">"#);
     for (number, moment) in moments.iter().enumerate() {
         svg += &line("moment", x(number), TOP - 8.0, x(number), height - 28.0);
-        // With many moments every second label would overlap its neighbours.
+        // With many moments, adjacent labels would overlap, so only some moments get one.
         if moments.len() <= 12 || number.is_multiple_of(moments.len() / 8) {
             let at = format!("{:.6} s", moment.micros as f64 / 1e6);
             svg += &text(x(number), height - 12.0, "middle", "tick", &at);
@@ -71,7 +73,7 @@ fn picture(operations: &[Operation]) -> String {
             formatting::call(&operation.call),
             formatting::answer(operation)
         );
-        // The text of a late operation begins further to the left, where it still fits.
+        // Shift the label of a late operation to the left, so that it still fits.
         let label_width = 6.6 * tooltip.chars().count() as f64;
         svg += &text(from.min(END - label_width).max(LEFT), y + 14.0, "start", "name", &tooltip);
     }

@@ -1,29 +1,29 @@
-//! The checkpoint files on a simulated disk, as a judge sees them. Looking at them meets no fault and costs no time.
+//! Lets checkers inspect the checkpoint files on a simulated disk, without triggering faults or using simulated time.
 
 use super::SimDisk;
 
-/// The format that may have compressed blocks.
+/// The checkpoint file format version that allows compressed blocks.
 pub const COMPRESSED_FORMAT: u8 = 2;
 
-/// A file that begins like a checkpoint file. It may be unfinished.
+/// A file that starts with a checkpoint header. It may be only partially written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointFile {
-    /// Its path on the whole disk.
+    /// The file's path, relative to the root of the simulated disk.
     pub path: String,
-    /// The format that its head names.
+    /// The format version in the file's header.
     pub format: u8,
-    /// Its size.
+    /// The file's size in bytes.
     pub bytes: u64,
 }
 
-/// The format of the checkpoint file that begins with these bytes, if one does.
+/// Returns the format version from a checkpoint file's header, or `None` if `bytes` doesn't start with such a header.
 #[must_use]
 pub fn checkpoint_format(bytes: &[u8]) -> Option<u8> {
     bytes.strip_prefix(b"kvckpt")?.first().copied()
 }
 
 impl SimDisk {
-    /// All checkpoint files, sorted by their paths.
+    /// Returns all checkpoint files on the disk, sorted by path.
     #[must_use]
     pub fn checkpoint_files(&self) -> Vec<CheckpointFile> {
         let inner = self.inner.borrow();

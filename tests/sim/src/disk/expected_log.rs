@@ -1,11 +1,11 @@
-//! The contents that a log must return after its batches, computed in the plainest way.
+//! A deliberately simple reference model of what WAL recovery must return after a sequence of batches.
 
 use kv_core::log::record::{Boundary, LogBatch, Record, Recovered, RecoveredShard};
 
-/// Adds a batch to the contents that the log must return.
+/// Applies a WAL batch to `recovered`, the contents that recovery is expected to return.
 ///
 /// # Panics
-/// If a record comes before the creation of its shard.
+/// Panics if a record refers to a shard that was not created yet.
 pub fn add(recovered: &mut Recovered, batch: &LogBatch) {
     recovered.level = recovered.level.max(batch.level);
     for record in &batch.records {

@@ -1,20 +1,21 @@
-//! The bytes of a simulated file, as they are on the disk and as the page cache shows them.
+//! The contents of a simulated file, both on disk and in the page cache.
 //!
-//! Copies share their bytes until one of them is written, so that thousands of images of one disk are cheap.
+//! Clones share their contents until one is modified (copy-on-write), so thousands of images of a disk are cheap.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-/// The size of a sector, which a disk writes as a whole or not at all.
+/// Size of a simulated disk sector, in bytes. Each sector is written atomically.
 pub const SECTOR_BYTES: usize = 512;
 
-/// A file in two layers. Every write goes to the cache, and a sync copies the dirty sectors to the disk.
+/// A simulated file with a page cache. Writes go to the cache, and a sync copies the dirty sectors to disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimFile {
     durable: Arc<Vec<u8>>,
     cached: Arc<Vec<u8>>,
     /// Sectors that were written since the last sync.
     dirty: BTreeSet<u64>,
-    /// Sectors that a failed sync marked as clean: the cache shows them, and no later sync writes them.
+    /// Sectors that a failed sync marked clean. They stay readable from the cache, but no later sync writes them to
+    /// disk.
     falsely_clean: BTreeSet<u64>,
 }
 
@@ -43,23 +44,25 @@ impl SimFile {
         for sector in std::mem::take(&mut self.dirty) {
             self.persist_sector(sector);
         }
-        // A sync also makes the length durable, which only writes have increased.
+        // A sync also makes the file's length durable. The length only ever grows, through writes.
         if self.durable.len() != self.cached.len() {
             Arc::make_mut(&mut self.durable).resize(self.cached.len(), 0);
         }
     }
 
-    /// Behaves as Linux does: the error is reported once, and the pages count as clean from then on.
+    /// Simulates a failed fsync on Linux: the error is reported once, and the dirty pages are marked clean without
+    /// being written.
     pub(crate) fn fail_sync(&mut self) {
         self.falsely_clean.append(&mut self.dirty);
     }
 
-    /// Sectors that may or may not be on the disk.
+    /// Returns the sectors that were written but are not guaranteed to be on disk.
     pub(crate) fn unsynced(&self) -> impl Iterator<Item = u64> {
         self.dirty.union(&self.falsely_clean).copied()
     }
 
-    /// Those of them whose loss would show, since the disk holds something else there.
+    /// Returns the unsynced sectors whose cached contents differ from those on disk, so that losing them would be
+    /// observable.
     pub(crate) fn unsynced_and_changed(&self) -> impl Iterator<Item = u64> {
         self.unsynced().filter(|sector| {
             let part = |bytes: &[u8]| {
@@ -70,7 +73,7 @@ impl SimFile {
         })
     }
 
-    /// Simulates a loss of power. Of the unsynced sectors, those survive for which `keep` returns true.
+    /// Simulates a power loss. An unsynced sector survives only if `keep` returns `true` for it.
     pub(crate) fn crash(&mut self, mut keep: impl FnMut(u64) -> bool) {
         let unsynced: Vec<u64> = self.unsynced().collect();
         for sector in unsynced {
@@ -83,13 +86,13 @@ impl SimFile {
         self.cached.clone_from(&self.durable);
     }
 
-    /// Replaces the bytes in both layers, as if they had always been there.
+    /// Replaces the file's contents both on disk and in the cache, as if it had always had these bytes.
     pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
         let bytes = Arc::new(bytes);
         *self = Self { durable: bytes.clone(), cached: bytes, ..Self::default() };
     }
 
-    /// Damages one byte, on the disk and in the cache.
+    /// Corrupts one byte by XORing it with `mask`, both on disk and in the cache.
     pub(crate) fn flip(&mut self, offset: usize, mask: u8) {
         for layer in [&mut self.durable, &mut self.cached] {
             if let Some(byte) = Arc::make_mut(layer).get_mut(offset) {
@@ -98,7 +101,7 @@ impl SimFile {
         }
     }
 
-    /// Replaces the contents of one sector, on the disk and in the cache.
+    /// Overwrites one sector with `bytes`, both on disk and in the cache.
     pub(crate) fn misplace(&mut self, sector: u64, bytes: &[u8]) {
         let start = usize::try_from(sector).unwrap_or(usize::MAX).saturating_mul(SECTOR_BYTES);
         for layer in [&mut self.durable, &mut self.cached] {

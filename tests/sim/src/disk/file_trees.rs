@@ -1,4 +1,5 @@
-//! Trees that read the checkpoints' files on a simulated disk, so that damage of a file reaches the lookups.
+//! Lets a replica's key index tree read its checkpoint files from the simulated disk, so that file corruption affects
+//! lookups.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,20 +14,20 @@ use kv_core::{
 
 use super::{SimDisk, SimFileDisk, tree::Inode};
 
-/// A file that a tree has opened.
+/// A checkpoint file on the simulated disk, opened by a replica's key index tree.
 #[derive(Debug)]
 pub(super) struct SimOpenFile {
     disk: SimDisk,
     path: String,
     inode: Inode,
-    /// The cache of its process, and its number there.
+    /// The row cache of the process that opened the file. `number` identifies the file in this cache.
     rows: Rc<RefCell<RowCache>>,
     number: u64,
-    /// Its bytes when it was opened. Reads get these once the disk has forgotten the file.
+    /// The file's contents when it was opened. Reads fall back to these once the file's inode is gone from the disk.
     bytes_at_open: Bytes,
-    /// The memory of its index.
+    /// Memory used by the file's index, in bytes.
     pub(super) index_bytes: u64,
-    /// Whether a merge has asked to keep it open.
+    /// Whether a compaction requested that the file be kept open.
     pub(super) is_kept_open: Cell<bool>,
 }
 
@@ -57,7 +58,8 @@ impl SimOpenFile {
         self.bytes_at_open.len() as u64
     }
 
-    /// Whether a server could still read it. A server closes files at any time, and opens them again by their paths.
+    /// Checks whether a real server could still read this file. A server can close a file at any time and reopen it by
+    /// path, so the file must either be kept open or still exist at its path.
     pub(super) fn is_reachable(&self) -> bool {
         self.is_kept_open.get() || self.disk.inner.borrow().tree.find(&self.path) == Some(self.inode)
     }

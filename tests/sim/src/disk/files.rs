@@ -1,4 +1,4 @@
-//! The directory tree of immutable files on a simulated disk.
+//! The directory tree for immutable files on a simulated disk.
 
 use std::collections::BTreeSet;
 
@@ -9,11 +9,11 @@ use super::{SimDisk, io};
 
 const ROOT: &str = "files";
 
-/// A handle to the directory of immutable files on a [`SimDisk`].
+/// A handle to the directory for immutable files, such as checkpoints, on a [`SimDisk`].
 #[derive(Clone, Debug)]
 pub struct SimFileDisk {
     disk: SimDisk,
-    /// Directories whose names were synced through this handle.
+    /// The directories whose entries in their parent directory were synced through this handle.
     durable: BTreeSet<String>,
     has_links: bool,
 }
@@ -23,7 +23,7 @@ impl SimFileDisk {
         Self { disk, durable: BTreeSet::new(), has_links: true }
     }
 
-    /// The same on a file system without hard links.
+    /// Makes this handle simulate a file system that doesn't support hard links.
     #[must_use]
     pub fn without_links(self) -> Self {
         Self { has_links: false, ..self }
@@ -33,7 +33,7 @@ impl SimFileDisk {
         self.durable.retain(|directory| directory != path && !directory.starts_with(&format!("{path}/")));
     }
 
-    /// The path of a file or directory on the whole disk.
+    /// Converts a path within the immutable files directory to a path relative to the root of the simulated disk.
     #[must_use]
     pub fn path(path: &str) -> String {
         if path.is_empty() { ROOT.to_owned() } else { format!("{ROOT}/{path}") }
@@ -54,7 +54,7 @@ impl FileDisk for SimFileDisk {
 
     fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let mut inner = self.disk.inner.borrow_mut();
-        // On a real disk the root is created, and its name synced, when the handle is created.
+        // On a real disk, creating the handle already creates the root directory and syncs its directory entry.
         inner.make_directory(ROOT, &mut self.durable)?;
         inner.write(&Self::path(path), offset, bytes)
     }

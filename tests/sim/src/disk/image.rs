@@ -1,28 +1,30 @@
-//! Images of a disk, one before each step that changes it, and the states in which a loss of power can leave each.
+//! Images of a simulated disk, taken before each mutating operation, and the states that a power loss can leave each
+//! image in.
 //!
-//! Two kinds of changes are unsynced in an image: changes of names without a later sync of their directory, and
-//! sectors that were written and not synced and whose loss would show. Any subset of them may survive. An image is
-//! cheap, since files share their bytes until one of them is written.
+//! An image has two kinds of unsynced changes: directory entry changes that were not followed by a directory sync, and
+//! unsynced sectors whose contents differ from those on disk. Any subset of these changes can survive. Images are
+//! cheap, because files share their contents until they are modified.
 
 use super::{SimDisk, tree::Tree};
 
-/// A disk at one moment, with its caches.
+/// A point-in-time copy of a simulated disk, including its caches.
 #[derive(Clone, Debug)]
 pub struct Image {
     tree: Tree,
 }
 
-/// The changes whose fate a loss of power decides.
+/// The unsynced changes on a disk, each of which may or may not survive a power loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unsynced {
-    /// The number of changes of names, in their order.
+    /// Number of unsynced directory entry changes. They come first when changes are indexed, in the order in which they
+    /// were made.
     pub names: usize,
-    /// Sectors, with the paths of their files.
+    /// The unsynced sectors, as (file path, sector number).
     pub sectors: Vec<(String, u64)>,
 }
 
 impl Unsynced {
-    /// The number of unsynced changes.
+    /// Returns the total number of unsynced changes.
     #[must_use]
     pub fn count(&self) -> usize {
         self.names + self.sectors.len()
@@ -34,15 +36,15 @@ impl Image {
         Self { tree: tree.clone() }
     }
 
-    /// The changes that a loss of power at this moment would decide.
+    /// Returns the changes in this image that a power loss could discard.
     #[must_use]
     pub fn unsynced(&self) -> Unsynced {
         let (names, sectors) = self.tree.at_risk();
         Unsynced { names, sectors }
     }
 
-    /// The disk after a loss of power at this moment. `keep` decides which changes survive, by their place in the order
-    /// of [`Unsynced`].
+    /// Returns the disk that results from a power loss at the time of this image. `keep` decides whether each change
+    /// survives, given its index in [`Unsynced`]: directory entry changes first, then sectors.
     #[must_use]
     pub fn after_power_loss(&self, unsynced: &Unsynced, keep: impl Fn(usize) -> bool) -> SimDisk {
         let disk = self.disk();
@@ -54,8 +56,8 @@ impl Image {
 
         let mut at = 0;
         let keep_sector = |path: &str, sector: u64| {
-            // Sectors come file by file, but the files may come in another order. Sectors whose loss would not show are
-            // not listed.
+            // Sectors are visited file by file, but the files can come in a different order than in `unsynced`. Sectors
+            // whose loss would be unobservable are not listed there.
             let found = |(p, s): &(String, u64)| p == path && *s == sector;
             if !unsynced.sectors.get(at).is_some_and(found) {
                 match unsynced.sectors.iter().position(found) {
@@ -71,7 +73,8 @@ impl Image {
         disk
     }
 
-    /// The disk after a kill of the process only: the caches show the same data as before.
+    /// Returns a disk in the state of this image, as if only the process had been killed. The caches keep their
+    /// contents.
     #[must_use]
     pub fn disk(&self) -> SimDisk {
         let disk = SimDisk::new();
@@ -81,18 +84,18 @@ impl Image {
 }
 
 impl SimDisk {
-    /// Takes an image before each changing step from now on.
+    /// Starts recording an image of the disk before each mutating operation.
     pub fn record_images(&self) {
         self.inner.borrow_mut().images.get_or_insert_default();
     }
 
-    /// The number of images taken.
+    /// Returns the number of disk images recorded so far.
     #[must_use]
     pub fn images_taken(&self) -> usize {
         self.inner.borrow().images.as_ref().map_or(0, Vec::len)
     }
 
-    /// Ends the recording, and returns the images in their order, with the present state as the last.
+    /// Stops recording and returns the disk images in order, followed by an image of the current state.
     #[must_use]
     pub fn take_images(&self) -> Vec<Image> {
         let mut inner = self.inner.borrow_mut();
@@ -101,7 +104,8 @@ impl SimDisk {
         images
     }
 
-    /// Switches the power off before the step with this number, counted from the disk's first one ever.
+    /// Schedules a power loss just before the mutating operation with index `step`, counted from the creation of the
+    /// disk.
     pub fn power_off_at(&self, step: u64) {
         self.inner.borrow_mut().power_off_step = Some(step);
     }

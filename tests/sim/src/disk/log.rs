@@ -1,4 +1,4 @@
-//! The log's directory on a simulated disk.
+//! The WAL directory on a simulated disk.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,11 @@ use super::{SimDisk, io};
 
 const DIRECTORY: &str = "log";
 
-/// A handle to the log's directory on a [`SimDisk`].
+/// A handle to the WAL directory on a [`SimDisk`].
 #[derive(Clone, Debug)]
 pub struct SimLogDisk {
     disk: SimDisk,
-    /// The log's directory, once its name was synced through this handle.
+    /// Contains the WAL directory once its entry in the parent directory was synced through this handle.
     durable: BTreeSet<String>,
 }
 
@@ -21,7 +21,7 @@ impl SimLogDisk {
         Self { disk, durable: BTreeSet::new() }
     }
 
-    /// The path of a segment on the whole disk.
+    /// Returns the path of a WAL segment, relative to the root of the simulated disk.
     #[must_use]
     pub fn path(segment: SegmentNumber) -> String {
         format!("{DIRECTORY}/{:016x}", segment.0)

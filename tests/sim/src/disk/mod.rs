@@ -1,26 +1,26 @@
-//! A simulated disk that loses, tears and rots data and fills up, as real disks do, and repeats all that for the same
-//! seed.
+//! A simulated disk that can lose, tear and corrupt data and run out of space, like a real disk, but deterministically
+//! for a given seed.
 //!
-//! Fault model
-//! -----------
-//! - A sector of 512 bytes is written as a whole or not at all. After a loss of power, any subset of the unsynced
-//!   sectors survives, and all synced ones do. The same holds for names: any subset of the changes survives that no
-//!   sync of their directory has followed.
-//! - A failed sync marks the pages as clean: the cache still shows them, and no later sync writes them.
-//! - A failed write leaves some of its first sectors in the cache. A failed read returns nothing. A disk may be full.
-//! - A failed change of names (a file created, linked, renamed or removed) did not happen. After a failed sync of a directory
-//!   its changes are as unsynced as before.
-//! - A disk may lie: a sync returns Ok and makes nothing durable.
-//! - Damage on request: a flipped bit, a zeroed sector, a sector with other or older data (a write that went to the
-//!   wrong place, or was lost), a lost file.
-//! - The power can be lost between any two steps of a call ([`SimDisk::power_off_after`]), and an [`image`] of the disk
-//!   can be taken before each of them.
+//! # Fault model
+//! - A sector of 512 bytes is written atomically. After a power loss, all synced sectors survive, along with an
+//!   arbitrary subset of the unsynced ones. Likewise, an arbitrary subset of the directory entry changes survives
+//!   unless their directory was synced afterwards.
+//! - A failed sync marks the pages clean. They stay readable from the cache, but no later sync writes them.
+//! - A failed write leaves a prefix of its sectors in the cache. A failed read returns no data. The disk can be full.
+//! - A failed directory entry change (creating, linking, renaming or removing a file) has no effect. After a failed
+//!   directory sync, the directory's changes remain unsynced.
+//! - The disk can lie about syncs, returning `Ok` without making anything durable.
+//! - Corruption can be injected: a flipped bit, a zeroed sector, a sector with foreign or stale data (a misdirected or
+//!   lost write), or a lost file.
+//! - Power can be lost between any two steps of a call ([`SimDisk::power_off_after`]), and an [`image`] of the disk can
+//!   be taken before each step.
 //!
-//! *Left out*: half-written sectors (today's disks write 512 bytes as a whole), reads that are wrong once and right the
-//! next time, and file systems that lose more than the names and sectors for which no sync has succeeded.
+//! *Not modelled*: partially written sectors (modern disks write 512 bytes atomically), reads that return wrong data
+//! only once, and file systems that lose directory entries or sectors that were successfully synced.
 //!
-//! A handle is cheap to clone, and all clones of a [`SimDisk`] are the same disk. Randomness is passed in. Nothing here
-//! takes time: the counters tell how much work there is to charge for.
+//! Handles are cheap to clone, and all clones of a [`SimDisk`] refer to the same disk. The caller supplies all
+//! randomness. Operations take no simulated time. Instead, the disk counts its work, so that the simulator can charge
+//! time for it.
 
 mod checkpoint_files;
 pub mod expected_log;
@@ -46,24 +46,24 @@ pub use self::{
     store::{AMPLE_PLAN, MemoryStore},
 };
 
-/// The disk of one node.
+/// A node's simulated disk, with fault injection. Clones refer to the same disk.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     inner: Rc<RefCell<Inner>>,
 }
 
-/// The work that a disk has done, for which time is charged.
+/// Counters for a simulated disk's IO, which the simulator converts to elapsed time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskCounters {
-    /// Number of writes.
+    /// Number of write operations.
     pub writes: u64,
-    /// Bytes written.
+    /// Total number of bytes written.
     pub bytes_written: u64,
-    /// Number of syncs of files and directories.
+    /// Number of file and directory syncs.
     pub syncs: u64,
-    /// Number of reads.
+    /// Number of read operations.
     pub reads: u64,
-    /// Bytes read.
+    /// Total number of bytes read.
     pub bytes_read: u64,
 }
 
@@ -74,20 +74,21 @@ struct Inner {
     fail_sync: bool,
     fail_write: bool,
     fail_segment: bool,
-    /// The number of changes of names and syncs of directories before one of them fails.
+    /// Number of directory entry changes and directory syncs that still succeed before one fails, if such a failure is
+    /// scheduled.
     fail_names_after: Option<u64>,
     bytes_max: Option<u64>,
-    /// The size of the files that have lost their names, and are still open.
+    /// Total size of the files that were unlinked but are still open, in bytes.
     unlinked_bytes: u64,
-    /// The number of changing steps before the power is lost.
+    /// Number of mutating operations left before a scheduled power loss. `Some(0)` means that the power is off.
     steps_left: Option<u64>,
     fail_read: bool,
     ignores_syncs: bool,
-    /// The number of changing steps since the disk was created.
+    /// Number of mutating operations since the disk was created.
     steps: u64,
-    /// The number of the step before which the power is lost, counted from the disk's first one ever.
+    /// The index of the mutating operation before which power is lost, counted from the creation of the disk.
     power_off_step: Option<u64>,
-    /// The disk before each changing step, if images are recorded.
+    /// An image of the disk from before each mutating operation, or `None` if recording is disabled.
     images: Option<Vec<image::Image>>,
 }
 
@@ -98,7 +99,7 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// An empty disk without faults.
+    /// Creates an empty disk with no faults enabled.
     #[must_use]
     pub fn new() -> Self {
         let inner = Inner {
@@ -120,19 +121,19 @@ impl SimDisk {
         Self { inner: Rc::new(RefCell::new(inner)) }
     }
 
-    /// The log's directory on this disk.
+    /// Returns a handle to the WAL directory on this disk.
     #[must_use]
     pub fn log(&self) -> SimLogDisk {
         SimLogDisk::new(self.clone())
     }
 
-    /// The directory of immutable files on this disk.
+    /// Returns a handle to the directory for immutable files on this disk.
     #[must_use]
     pub fn files(&self) -> SimFileDisk {
         SimFileDisk::new(self.clone())
     }
 
-    /// Another disk with the same contents, caches and faults, but without recorded images.
+    /// Returns an independent copy of the disk with the same contents, caches and faults, but without recorded images.
     #[must_use]
     pub fn fork(&self) -> Self {
         let inner = self.inner.borrow();
@@ -140,139 +141,142 @@ impl SimDisk {
         Self { inner: Rc::new(RefCell::new(fork)) }
     }
 
-    /// The work since this was last called.
+    /// Returns the IO counters accumulated since the last call, and resets them.
     pub fn take_counters(&self) -> DiskCounters {
         std::mem::take(&mut self.inner.borrow_mut().counters)
     }
 
-    /// Simulates a loss of power: any subset of the unsynced data is lost.
+    /// Simulates a power loss, discarding a random subset of the unsynced changes.
     pub fn crash(&self, random: &mut fastrand::Rng) {
-        // Often all or nothing survives, so that long runs of sectors do so too.
+        // Often keep everything or nothing. Otherwise long runs of sectors would hardly ever survive or be lost
+        // together.
         let name_percent = random_survival_percent(random);
         let sector_percent = random_survival_percent(random);
         let mut random_name = random.fork();
         self.crash_keeping(|| random_name.u8(0..100) < name_percent, |_, _| random.u8(0..100) < sector_percent);
     }
 
-    /// Simulates a loss of power in which the two functions decide what survives: `keep_name` for the unsynced changes
-    /// of names in their order, and `keep_sector` for the unsynced sectors of files.
+    /// Simulates a power loss in which the callbacks decide what survives. `keep_name` is called for each unsynced
+    /// directory entry change in order, and `keep_sector` for each unsynced file sector.
     pub fn crash_keeping(&self, keep_name: impl FnMut() -> bool, keep_sector: impl FnMut(&str, u64) -> bool) {
         let mut inner = self.inner.borrow_mut();
         inner.tree.crash(keep_name, keep_sector);
         inner.power_on();
     }
 
-    /// Simulates the end of the process without a loss of power: the caches show the same data as before.
+    /// Simulates killing the process without a power loss. The caches keep their contents, and scheduled IO failures
+    /// are cancelled.
     pub fn kill(&self) {
         self.inner.borrow_mut().power_on();
     }
 
-    /// The sectors that a crash may lose, with the paths of their files.
+    /// Returns the sectors that a power loss could discard, as (file path, sector number).
     #[must_use]
     pub fn unsynced(&self) -> Vec<(String, u64)> {
         self.inner.borrow().tree.unsynced()
     }
 
-    /// Makes the next sync of a file fail.
+    /// Makes the next file sync fail.
     pub fn fail_next_sync(&self) {
         self.inner.borrow_mut().fail_sync = true;
     }
 
-    /// Makes the next write fail after half of its sectors.
+    /// Makes the next write fail after writing half of its sectors.
     pub fn fail_next_write(&self) {
         self.inner.borrow_mut().fail_write = true;
     }
 
-    /// Makes the write that creates the next log segment fail halfway.
+    /// Makes the write that creates the next WAL segment fail halfway.
     pub fn fail_next_segment(&self) {
         self.inner.borrow_mut().fail_segment = true;
     }
 
-    /// Lets `count` changes of names and syncs of directories succeed, and the next one fail.
+    /// Lets the next `count` directory entry changes or directory syncs succeed, and makes the following one fail.
     pub fn fail_names_after(&self, count: u64) {
         self.inner.borrow_mut().fail_names_after = Some(count);
     }
 
-    /// Makes the next read of a file fail.
+    /// Makes the next file read fail.
     pub fn fail_next_read(&self) {
         self.inner.borrow_mut().fail_read = true;
     }
 
-    /// Makes syncs return Ok without any effect from now on, or ends that.
+    /// Sets whether syncs return `Ok` without making anything durable.
     pub fn lie_about_syncs(&self, lies: bool) {
         self.inner.borrow_mut().ignores_syncs = lies;
     }
 
-    /// Sets the most bytes of all files together, beyond which the disk is full.
+    /// Sets the disk's capacity in bytes, or removes the limit for `None`. Writes that would exceed the capacity fail.
     pub fn set_bytes_max(&self, bytes_max: Option<u64>) {
         self.inner.borrow_mut().bytes_max = bytes_max;
     }
 
-    /// The size of all files together, in bytes.
+    /// Returns the total size of all files on the disk, in bytes.
     #[must_use]
     pub fn bytes_used(&self) -> u64 {
         self.inner.borrow().bytes_used()
     }
 
-    /// The free bytes, if there is a limit.
+    /// Returns the free space in bytes, or `None` if the disk's capacity is unlimited.
     #[must_use]
     pub fn bytes_free(&self) -> Option<u64> {
         let inner = self.inner.borrow();
         inner.bytes_max.map(|bytes_max| bytes_max.saturating_sub(inner.bytes_used()))
     }
 
-    /// Makes every call fail after so many more changing steps (writes, syncs, changes of names), until
-    /// [`SimDisk::crash`] or [`SimDisk::kill`].
+    /// Schedules a power loss after `steps` more mutating operations (writes, syncs and directory entry changes). Calls
+    /// then fail until [`SimDisk::crash`] or [`SimDisk::kill`] is called.
     pub fn power_off_after(&self, steps: u64) {
         self.inner.borrow_mut().steps_left = Some(steps);
     }
 
-    /// The number of changing steps until the power is lost, if that is planned.
+    /// Returns the number of mutating operations left before a scheduled power loss, or `None` if none is scheduled.
     #[must_use]
     pub fn steps_left(&self) -> Option<u64> {
         self.inner.borrow().steps_left
     }
 
-    /// Whether the power is off.
+    /// Checks whether the disk has lost power.
     #[must_use]
     pub fn is_off(&self) -> bool {
         self.inner.borrow().steps_left == Some(0)
     }
 
-    /// The paths of all files, sorted: those of the log begin with `log/`, all others with `files/`.
+    /// Returns the paths of all files, sorted. WAL segments are under `log/`, and all other files are under `files/`.
     #[must_use]
     pub fn paths(&self) -> Vec<String> {
         self.inner.borrow().tree.paths()
     }
 
-    /// The bytes of a file, as a process sees them.
+    /// Returns a file's contents as a process would read them, including unsynced writes, or `None` if the file doesn't
+    /// exist.
     #[must_use]
     pub fn content(&self, path: &str) -> Option<Vec<u8>> {
         self.inner.borrow().tree.file(path).map(|file| file.content().to_vec())
     }
 
-    /// Damages a file: it has these bytes, as if it had always had them.
+    /// Corrupts a file by replacing its contents, as if it had always had these bytes.
     pub fn replace(&self, path: &str, bytes: Vec<u8>) {
         self.corrupt_file(path, |file| file.replace(bytes));
     }
 
-    /// Damages a file: flips one bit.
+    /// Corrupts a file by flipping one bit.
     pub fn flip_bit(&self, path: &str, bit: u64) {
         let offset = usize::try_from(bit / 8).unwrap_or(usize::MAX);
         self.corrupt_file(path, |file| file.flip(offset, 1 << (bit % 8)));
     }
 
-    /// Damages a file: zeroes one sector.
+    /// Corrupts a file by zeroing one sector.
     pub fn zero_sector(&self, path: &str, sector: u64) {
         self.corrupt_file(path, |file| file.misplace(sector, &[0; SECTOR_BYTES]));
     }
 
-    /// Damages a file: one sector holds these bytes, which belong elsewhere or are older.
+    /// Corrupts a file by overwriting one sector with `bytes`, to simulate a misdirected or lost write.
     pub fn misplace_sector(&self, path: &str, sector: u64, bytes: &[u8]) {
         self.corrupt_file(path, |file| file.misplace(sector, bytes));
     }
 
-    /// Damages the disk: removes a file.
+    /// Simulates the loss of a file by durably removing it.
     pub fn lose_file(&self, path: &str) {
         let mut inner = self.inner.borrow_mut();
         let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
@@ -283,8 +287,8 @@ impl SimDisk {
         }
     }
 
-    /// Flips a random bit or zeroes a random sector in a file whose path begins with `prefix`. Returns the path of the
-    /// file, if there was one to damage.
+    /// Flips a random bit or zeroes a random sector in a non-empty file whose path starts with `prefix`. Returns the
+    /// file's path, or `None` if there is no such file.
     pub fn corrupt_any(&self, prefix: &str, random: &mut fastrand::Rng) -> Option<String> {
         let mut paths = self.paths();
         paths.retain(|path| path.starts_with(prefix) && self.content(path).is_some_and(|bytes| !bytes.is_empty()));
@@ -315,7 +319,7 @@ impl Inner {
         self.steps_left = None;
     }
 
-    /// Counts a changing step, and fails if the power is off.
+    /// Counts a mutating operation, recording a disk image first if enabled. Fails if the power is off.
     fn step(&mut self) -> Result<(), DiskError> {
         if self.power_off_step == Some(self.steps) {
             self.power_off_step = None;
@@ -337,7 +341,7 @@ impl Inner {
         }
     }
 
-    /// Fails if this change of names or sync of a directory is to fail.
+    /// Counts a directory entry change or directory sync, and returns an error if it is the one scheduled to fail.
     fn fail_names(&mut self, path: &str) -> Result<(), DiskError> {
         match &mut self.fail_names_after {
             Some(0) => {
@@ -358,7 +362,8 @@ impl Inner {
         self.unlinked_bytes + files.map(|file| file.content().len() as u64).sum::<u64>()
     }
 
-    /// Creates a directory with its parents, and syncs their names unless they are known to be durable.
+    /// Creates a directory and its parents, and syncs their directory entries unless `durable` shows that they are
+    /// already synced.
     fn make_directory(&mut self, path: &str, durable: &mut BTreeSet<String>) -> Result<(), DiskError> {
         let mut done = String::new();
         for name in path.split('/').filter(|name| !name.is_empty()) {
@@ -393,7 +398,7 @@ impl Inner {
         }
 
         let failed = std::mem::take(&mut self.fail_write);
-        // The kernel accepts whole pages or none, so a failed write ends between two sectors.
+        // The kernel accepts only whole pages, so a failed write stops at a sector boundary.
         let sector = SECTOR_BYTES as u64;
         let half = ((offset + bytes.len() as u64 / 2) / sector * sector).saturating_sub(offset);
         let written =
@@ -441,7 +446,8 @@ impl Inner {
         self.tree.remove(path).ok_or_else(|| not_found(path))
     }
 
-    /// The bytes of a file, for a read.
+    /// Returns a file's contents for a read operation. Fails if the file doesn't exist, the power is off, or a read
+    /// failure was injected.
     fn content(&mut self, path: &str) -> Result<&[u8], DiskError> {
         if self.steps_left == Some(0) {
             return Err(io("the power is off"));
@@ -458,7 +464,7 @@ impl Inner {
     }
 }
 
-/// The messages of simulated faults. The disk returns them only when it was made to fail.
+/// The error messages of injected disk faults. The simulated disk never returns them for any other reason.
 const FAULTS: [&str; 6] = [
     "the power is off",
     "the write failed",
@@ -468,13 +474,13 @@ const FAULTS: [&str; 6] = [
     "no space left",
 ];
 
-/// Whether the reason that a process gave for its end names a simulated fault of its disk.
+/// Checks whether a process's exit reason mentions an injected disk fault.
 #[must_use]
 pub fn is_injected_fault(reason: &str) -> bool {
     FAULTS.iter().any(|fault| reason.contains(fault))
 }
 
-/// Draws the percentage of changes that survive a crash.
+/// Randomly chooses the percentage of unsynced changes that survive a power loss.
 fn random_survival_percent(random: &mut fastrand::Rng) -> u8 {
     match random.u8(0..4) {
         0 => 0,

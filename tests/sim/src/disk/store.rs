@@ -1,10 +1,11 @@
-//! The key index of a simulated node: [trees of files](super::file_trees), and their stored indexes.
+//! The key index of a simulated node: each replica's [tree of checkpoint files](super::file_trees), and the files'
+//! persisted indexes.
 //!
-//! Trees can be lost, fail a read, and miss a key, as by a flipped bit in a filter. Stored indexes outlive a process. They
-//! can be lost, be silently altered or cut, and lose their latest writes.
+//! A tree can be lost, fail a read, or miss a key, as it would after a bit flip in a Bloom filter. Persisted indexes
+//! survive a process restart. They can be lost, silently corrupted or truncated, and can lose their most recent writes.
 //!
-//! A pin shares the files of its tree. Those that a merge has kept open take room on the disk until their last pin ends.
-//! If a file is deleted in any other way, the pin's reads fail.
+//! A pin, which preserves a tree's state for a snapshot, shares the tree's files. Files that a compaction kept open use
+//! disk space until their last pin is released. If a file is deleted in any other way, reads through the pin fail.
 
 use std::{
     cell::RefCell,
@@ -21,35 +22,37 @@ use kv_core::{
 
 use super::{SimDisk, SimFileDisk, file_trees::SimOpenFile};
 
-/// Indexes with all the memory that they want.
+/// An index plan with a memory budget large enough that it never limits the file indexes.
 pub const AMPLE_PLAN: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
 
-/// The sizes of the cache of rows, of which a process draws one: from no row to all.
+/// The possible row cache sizes in bytes, from too small for any row to large enough for all rows. Each process picks
+/// one based on its seed.
 const ROW_CACHE_BYTES: [usize; 4] = [0, 500, 2_000, 1 << 16];
 
-/// The most writes of stored indexes that can be undone.
+/// Maximum number of writes to persisted indexes that the journal can undo.
 const JOURNAL_WRITES_MAX: usize = 64;
 
-/// The key index in memory, shared by all clones.
+/// A simulated node's key index, held in memory, with fault injection. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStore {
     inner: Rc<RefCell<Inner>>,
 }
 
-/// A replica, and the hash of one of its files.
+/// Identifies a checkpoint file by its replica and its hash.
 type FileId = (ReplicaId, u128);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The disk and the plan of the process.
+    /// The disk and index plan of the current process, or `None` before the first process starts.
     process: Option<(SimDisk, IndexPlan)>,
     trees: BTreeMap<ReplicaId, FileTree<SimOpenFile>>,
-    /// The files of each pin, and the tree from which it was taken.
+    /// For each pin, the pinned files and the id of the tree that they were taken from.
     pins: BTreeMap<ReplicaId, (FileTree<SimOpenFile>, ReplicaId)>,
-    /// Keys that lookups miss, until their tree is made anew.
+    /// For each tree, a key that lookups fail to find until the tree is rebuilt. This simulates a corrupt Bloom filter.
     hidden_keys: BTreeMap<ReplicaId, Bytes>,
     stored: BTreeMap<FileId, Bytes>,
-    /// The stored indexes that the last writes replaced, the newest write last, if a journal is kept.
+    /// An undo journal with the previous contents of recently written persisted indexes, oldest write first. `None` if
+    /// journalling is disabled.
     journal: Option<VecDeque<(FileId, Option<Bytes>)>>,
     reads_until_failure: Option<u64>,
     scanned_bytes: usize,
@@ -58,7 +61,8 @@ struct Inner {
 }
 
 impl MemoryStore {
-    /// Begins a process, which has no trees yet. They will read the files of this disk.
+    /// Resets the store for a new process, which starts without trees or pins. Its trees will read their files from
+    /// `disk`.
     pub fn begin(&self, disk: &SimDisk, plan: IndexPlan) {
         self.drop_pins();
         let mut inner = self.inner.borrow_mut();
@@ -69,20 +73,20 @@ impl MemoryStore {
         inner.rows.replace(RowCache::new(row_bytes, plan.seed));
     }
 
-    /// Closes the files of all pins, as the end of a process does.
+    /// Releases all pins and closes their files, as happens when a process exits.
     pub fn drop_pins(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.pins.clear();
         inner.charge_disk();
     }
 
-    /// The ids of all pins.
+    /// Returns the ids of all pins (tree states kept for snapshots).
     #[must_use]
     pub fn pins(&self) -> Vec<ReplicaId> {
         self.inner.borrow().pins.keys().copied().collect()
     }
 
-    /// Removes all trees and stored indexes.
+    /// Simulates the loss of the key index by removing all trees and persisted indexes.
     pub fn lose(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.trees.clear();
@@ -90,12 +94,12 @@ impl MemoryStore {
         inner.journal.iter_mut().for_each(VecDeque::clear);
     }
 
-    /// Makes it possible to undo the last writes from now on.
+    /// Starts journalling writes to persisted indexes, so that the most recent ones can be undone.
     pub fn keep_journal(&self) {
         self.inner.borrow_mut().journal.get_or_insert_default();
     }
 
-    /// Undoes up to `writes` of the last writes and deletions of stored indexes.
+    /// Undoes up to `writes` of the most recent writes and deletions of persisted indexes.
     pub fn undo_writes(&self, writes: usize) {
         let mut inner = self.inner.borrow_mut();
         for _ in 0..writes {
@@ -104,20 +108,21 @@ impl MemoryStore {
         }
     }
 
-    /// Cuts half of the stored indexes short, as if they had not been synced.
+    /// Truncates about half of the persisted indexes, as if they had not been synced before a crash.
     pub fn truncate_indexes(&self) {
         for (_, bytes) in self.inner.borrow_mut().stored.iter_mut().filter(|((_, hash), _)| hash % 2 == 1) {
             bytes.truncate(bytes.len() / 2);
         }
     }
 
-    /// Another store with the same stored indexes.
+    /// Returns a new, independent store with a copy of the persisted indexes and no other state.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self { inner: Rc::new(RefCell::new(Inner { stored: self.inner.borrow().stored.clone(), ..Inner::default() })) }
     }
 
-    /// Silently alters or removes a stored index. Returns its replica, if there was one.
+    /// Silently corrupts or removes a random persisted index. Returns the index's replica, or `None` if there are no
+    /// persisted indexes.
     pub fn corrupt_stored_index(&self, random: &mut fastrand::Rng) -> Option<ReplicaId> {
         let mut inner = self.inner.borrow_mut();
         let (&file, bytes) = random.choice(&inner.stored)?;
@@ -129,7 +134,8 @@ impl MemoryStore {
         Some(file.0)
     }
 
-    /// Makes the lookups of a replica miss one of its keys. Returns the key, if there was a record.
+    /// Makes lookups in a replica's tree miss a randomly chosen key. Returns the key, or `None` if the tree has no
+    /// readable records.
     pub fn hide_random_key(&self, replica: ReplicaId, random: &mut fastrand::Rng) -> Option<Bytes> {
         let mut inner = self.inner.borrow_mut();
         let (key, _) = random.choice(inner.trees.get(&replica)?.range(b"", usize::MAX).ok()?)?;
@@ -137,32 +143,32 @@ impl MemoryStore {
         Some(key)
     }
 
-    /// Lets `reads` reads succeed, and the next one fail.
+    /// Lets the next `reads` reads succeed, and makes the following one fail.
     pub fn fail_read_after(&self, reads: u64) {
         self.inner.borrow_mut().reads_until_failure = Some(reads);
     }
 
-    /// Whether a future read is to fail.
+    /// Checks whether a read failure is scheduled.
     #[must_use]
     pub fn is_about_to_fail(&self) -> bool {
         self.inner.borrow().reads_until_failure.is_some()
     }
 
-    /// The bytes that scans have read since this was last called.
+    /// Returns the number of bytes that scans have read since the last call, and resets the counter.
     pub fn take_scanned_bytes(&self) -> usize {
         std::mem::take(&mut self.inner.borrow_mut().scanned_bytes)
     }
 
-    /// The hashes of the files that have a stored index.
+    /// Returns the hashes of the files that have a persisted index.
     #[must_use]
     pub fn indexed_files(&self) -> Vec<u128> {
         self.inner.borrow().stored.keys().map(|(_, hash)| *hash).collect()
     }
 
-    /// [`FileTrees::attach`] for a file on any disk.
+    /// Adds a file to a tree like [`FileTrees::attach`], but opens the file on the given disk.
     ///
     /// # Errors
-    /// If the tree or the file is missing, or they don't fit.
+    /// Fails if the tree or the file is missing, or if the file doesn't fit onto the tree.
     pub fn attach_from(&self, disk: &SimDisk, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
         inner.opened_files += 1;
@@ -173,7 +179,7 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Runs a read on a tree, unless this is the one to fail.
+    /// Runs `read` on a tree or pin. Fails instead if this read is scheduled to fail, or if a pinned file was deleted.
     fn read<T>(
         &self,
         tree: ReplicaId,
@@ -198,7 +204,8 @@ impl MemoryStore {
         self.inner.borrow().hidden_keys.get(&tree).is_some_and(|missed| missed == key)
     }
 
-    /// Fails if lookups miss a key. The scrub finds that, and so does a scan outside a turn.
+    /// Returns an error if lookups in the tree were made to miss a key. This simulates the Bloom filter check performed
+    /// by the scrub and by scans that run outside an event loop turn.
     fn check_filters(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.inner
             .borrow()
@@ -225,7 +232,7 @@ impl Inner {
         replaced
     }
 
-    /// Tells the disk how much room the pins keep.
+    /// Updates the disk's usage with the size of the replaced files that pins keep open.
     fn charge_disk(&self) {
         if let Some((disk, _)) = &self.process {
             disk.inner.borrow_mut().unlinked_bytes = self.replaced(self.pins.keys()).file_bytes;

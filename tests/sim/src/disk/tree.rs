@@ -1,19 +1,19 @@
-//! The names on a simulated disk: directories whose changes a crash may lose until the directory is synced.
+//! The directory tree of a simulated disk. A crash can lose changes to a directory until the directory is synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::file::SimFile;
 
-/// The number of a file or directory, which does not depend on its names.
+/// An inode number, which identifies a file or directory independently of its paths.
 pub(crate) type Inode = u64;
 const ROOT: Inode = 0;
 
-/// All files and directories of a disk.
+/// All files and directories on a simulated disk.
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
     inodes: BTreeMap<Inode, Object>,
     next: Inode,
-    /// Changes of names that are not durable yet, the oldest first.
+    /// Directory entry changes that are not durable yet, oldest first.
     pending: Vec<Operation>,
 }
 
@@ -23,12 +23,12 @@ enum Object {
     Directory { names: BTreeMap<String, Inode>, durable: BTreeMap<String, Inode> },
 }
 
-/// A change of names that happens as a whole or not at all.
+/// An atomic change to one or more directory entries, such as a rename.
 #[derive(Clone, Debug)]
 struct Operation {
-    /// The directory, the name, and the inode that it refers to afterwards.
+    /// The changed entries, as (directory, name, new inode). The inode is `None` if the entry is removed.
     changes: Vec<(Inode, String, Option<Inode>)>,
-    /// The directories that must be synced before the change is durable.
+    /// The directories that must still be synced before the change is durable.
     waits_for: BTreeSet<Inode>,
 }
 
@@ -70,7 +70,7 @@ impl Tree {
         }
     }
 
-    /// The paths of all files, sorted.
+    /// Returns the paths of all files, sorted.
     pub(crate) fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.walk(ROOT, "", &mut |path, _| paths.push(path.to_owned()));
@@ -78,7 +78,7 @@ impl Tree {
         paths
     }
 
-    /// Creates an empty file or directory; `None` if its parent does not exist.
+    /// Creates an empty file or directory. Returns `None` if the parent directory doesn't exist.
     pub(crate) fn create(&mut self, path: &str, directory: bool) -> Option<()> {
         let (parent, name) = self.parent(path)?;
         let inode = self.next;
@@ -92,7 +92,8 @@ impl Tree {
         Some(())
     }
 
-    /// Renames a file or directory, and replaces an existing one with the new name; `None` if there is no such file.
+    /// Renames a file or directory, replacing anything at the target path. Returns `None` if the source or the target's
+    /// parent directory doesn't exist.
     pub(crate) fn rename(&mut self, from: &str, to: &str) -> Option<()> {
         let inode = self.find(from)?;
         let ((from_parent, from_name), (to_parent, to_name)) = (self.parent(from)?, self.parent(to)?);
@@ -100,7 +101,7 @@ impl Tree {
         Some(())
     }
 
-    /// Gives a file a further name; `None` if there is no such file, or the name is taken.
+    /// Creates a hard link to a file. Returns `None` if the source doesn't exist or the target path is already taken.
     pub(crate) fn link(&mut self, from: &str, to: &str) -> Option<()> {
         let inode = self.find(from).filter(|_| self.find(to).is_none())?;
         let (parent, name) = self.parent(to)?;
@@ -108,7 +109,8 @@ impl Tree {
         Some(())
     }
 
-    /// Removes a file, or a directory after all of its contents. Each removal is a change of its own.
+    /// Removes a file, or recursively removes a directory. Each removed entry is a separate change, which a crash can
+    /// lose independently.
     pub(crate) fn remove(&mut self, path: &str) -> Option<()> {
         let inode = self.find(path)?;
         let names: Vec<String> = self.names(inode).into_iter().flatten().map(|(name, _)| name.clone()).collect();
@@ -120,10 +122,12 @@ impl Tree {
         Some(())
     }
 
-    /// Makes the names of a directory durable. A rename between two directories is durable after both were synced.
+    /// Makes a directory's pending entry changes durable. A rename across directories only becomes durable once both
+    /// directories are synced.
     pub(crate) fn sync_directory(&mut self, inode: Inode) {
         let mut position = 0;
-        // An inode can only become unreachable if it loses a name, which most syncs of a directory don't cause.
+        // An inode can only become unreachable by losing a directory entry, so most directory syncs can skip garbage
+        // collection.
         let mut unnamed = false;
         while position < self.pending.len() {
             self.pending[position].waits_for.remove(&inode);
@@ -149,14 +153,15 @@ impl Tree {
         }
     }
 
-    /// The sectors that a crash may lose, with the present names of their files.
+    /// Returns the sectors that a power loss could discard, each with the current path of its file.
     pub(crate) fn unsynced(&self) -> Vec<(String, u64)> {
         let mut unsynced = Vec::new();
         self.walk(ROOT, "", &mut |path, file| unsynced.extend(file.unsynced().map(|sector| (path.to_owned(), sector))));
         unsynced
     }
 
-    /// The number of changes of names that a crash may lose, and the sectors whose loss would show.
+    /// Returns the number of directory entry changes that a power loss could discard, and the unsynced sectors whose
+    /// loss would be observable.
     pub(crate) fn at_risk(&self) -> (usize, Vec<(String, u64)>) {
         let mut sectors = Vec::new();
         self.walk(ROOT, "", &mut |path, file| {
@@ -165,8 +170,9 @@ impl Tree {
         (self.pending.len(), sectors)
     }
 
-    /// Simulates a loss of power. `keep_name` is called once for each change of names that is not durable, and
-    /// `keep_sector` for each unsynced sector of each file that still has a name.
+    /// Simulates a power loss in which the callbacks decide what survives. `keep_name` is called once for each
+    /// directory entry change that is not durable. `keep_sector` is called for each unsynced sector, with an empty path
+    /// if the file was unlinked.
     pub(crate) fn crash(
         &mut self,
         mut keep_name: impl FnMut() -> bool,
@@ -212,7 +218,7 @@ impl Tree {
         self.pending.push(Operation { changes, waits_for });
     }
 
-    /// Makes a change of names durable. Returns whether an inode may have lost its last name.
+    /// Makes a directory entry change durable. Returns whether an inode may have lost its last link.
     fn make_durable(&mut self, operation: Operation) -> bool {
         let mut unnamed = false;
         for (directory, name, inode) in &operation.changes {
@@ -221,7 +227,7 @@ impl Tree {
                 continue;
             };
             let before = set(durable, name, *inode);
-            // A renamed file keeps a name.
+            // A renamed file is still linked under its new name.
             unnamed |= before.is_some() && operation.changes.iter().all(|(.., other)| *other != before);
         }
         unnamed

@@ -1,4 +1,5 @@
-//! All forms are read alike, and what can't be read is refused with its line.
+//! Tests that every Jepsen history format parses to the same result, and that malformed input is rejected with its line
+//! number.
 
 use super::*;
 
@@ -76,7 +77,8 @@ fn a_string_is_the_same_however_it_is_escaped() {
     assert_ne!(written(r#""a\\tb""#), written(r#""a\tb""#));
 }
 
-/// The entries of a read by process 0 and then of a write by process 1, with these four times.
+/// Builds a history in which process 0 reads and then process 1 writes. `times` holds the timestamps of the four
+/// entries.
 fn read_then_write(times: [f64; 4]) -> String {
     let entries = [(0, "invoke", "read"), (0, "ok", "read"), (1, "invoke", "write"), (1, "ok", "write")];
     let line =

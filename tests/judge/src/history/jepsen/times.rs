@@ -1,35 +1,40 @@
-//! Compares the order of a history's entries with their times, or puts them into the order of their times.
+//! Checks that the order of a history's entries agrees with their timestamps, or sorts the entries by timestamp.
 //!
-//! Jepsen reads its clock a little before it appends an entry, so neighbours are often out of order. But an operation
-//! runs only after its call is appended. So its answer can't be older than any entry before that call, as it is in files
-//! of several processes that were joined.
+//! Jepsen reads its clock shortly before it appends an entry, so adjacent entries often have their timestamps out of
+//! order. However, an operation only runs after its invocation was appended, so its completion can't be older than any
+//! entry that precedes the invocation. A history that was concatenated from the files of several processes breaks this
+//! rule.
 
 use std::collections::HashMap;
 
 use super::entries::Entry;
 use crate::history::ReadError;
 
-/// An answer may seem so many nanoseconds too old, for clocks that differ a little.
+/// Maximum tolerated clock skew, in nanoseconds. A completion may appear this much older than an entry before its
+/// invocation.
 const SLACK_NANOS_MAX: f64 = 1e8;
-/// The slack is also at most this part of the whole history, which holds for times in any unit.
+/// Maximum tolerated clock skew, as a fraction of the history's duration. Unlike an absolute limit, this works for
+/// timestamps in any unit.
 const SLACK_SHARE_MAX: f64 = 0.1;
 
-/// A time, and the line of its entry.
+/// An entry's timestamp and line number.
 type TimedLine = (f64, usize);
 
-/// Finds the answer that contradicts the order of the entries most.
+/// Finds the completion whose timestamp most strongly contradicts the order of a history's entries.
 #[derive(Default)]
 pub(super) struct TimeOrderCheck<'a> {
     earliest: Option<f64>,
     latest: Option<TimedLine>,
-    /// For each open call, the latest entry before it.
+    /// For each process with a pending invocation, the highest timestamp that preceded the invocation, with its line
+    /// number.
     before_calls: HashMap<&'a str, TimedLine>,
-    /// How much too old that answer is, its line, and the line that is later.
+    /// The worst contradiction so far: the amount by which a completion is too old, the completion's line number, and
+    /// the number of the preceding line with the later timestamp.
     worst: Option<(f64, usize, usize)>,
 }
 
 impl<'a> TimeOrderCheck<'a> {
-    /// Takes the next call or answer.
+    /// Records the next invocation or completion in the history.
     pub(super) fn record(&mut self, entry: &Entry<'a>) {
         let before_call = self.before_calls.remove(entry.process);
         let Some(time) = entry.time else { return };
@@ -49,7 +54,7 @@ impl<'a> TimeOrderCheck<'a> {
         }
     }
 
-    /// Fails if the times contradict the order.
+    /// Returns an error if the timestamps contradict the order of the entries by more than the tolerated clock skew.
     pub(super) fn check(&self) -> Result<(), ReadError> {
         let span = self.latest.zip(self.earliest).map_or(0.0, |((latest, _), earliest)| latest - earliest);
         match self.worst {
@@ -66,7 +71,8 @@ impl<'a> TimeOrderCheck<'a> {
     }
 }
 
-/// Sorts entries by their times. Operations whose times touch count as concurrent.
+/// Sorts entries by timestamp. If one operation completes at the exact time another is invoked, the two count as
+/// concurrent.
 pub(super) fn sorted(entries: Vec<Entry<'_>>) -> Result<Vec<Entry<'_>>, ReadError> {
     let mut last_places = HashMap::new();
     let mut placed = Vec::new();
@@ -74,7 +80,7 @@ pub(super) fn sorted(entries: Vec<Entry<'_>>) -> Result<Vec<Entry<'_>>, ReadErro
         let lacks_time = || ReadError { line: entry.line, what: "expected a number as :time, for --by-time".into() };
         let own = (entry.time.ok_or_else(lacks_time)?, entry.kind != "invoke");
 
-        // The entries of one process keep their order.
+        // Entries of the same process keep their relative order.
         let place = last_places.entry(entry.process).or_insert(own);
         if own > *place {
             *place = own;

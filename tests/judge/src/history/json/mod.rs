@@ -1,9 +1,10 @@
-//! A run as a file of JSON lines. `chaos` writes it; `check` reads it, whichever program wrote it.
+//! The JSON Lines file format for a test run. `chaos` writes this format, and `check` reads it, no matter which program
+//! wrote the file.
 //!
-//! Each line is a JSON object, and its field `type` says which kind. The first line is `about`. An operation is two
-//! lines: `invoke` when it is called and `ok`, `fail` or `unknown` when its answer comes. An operation that never had
-//! an answer has no second line. A completion stands after its call; otherwise the lines after `about` may have any
-//! order. Fields that are not listed here are ignored, and optional ones may be left out.
+//! Each line is a JSON object whose `type` field identifies its kind. The first line has the type `about`. An operation
+//! takes two lines: `invoke` when it is called, and `ok`, `fail` or `unknown` when it completes. An operation that
+//! never got a response has no second line. A completion must come after its invocation, but otherwise the lines after
+//! `about` can be in any order. Fields that are not listed here are ignored, and optional fields can be omitted.
 //!
 //! ```text
 //! {"type":"about","format":1,"program":"chaos","version":"0.1.0","seed":7,"workload":"register","nodes":["n1","n2","n3"],"shards":12,
@@ -17,47 +18,58 @@
 //! {"type":"fault","from_micros":1000,"until_micros":2000,"name":"kill","nodes":[2],"detail":"kill -9"}
 //! ```
 //!
-//! **`about`**: `format` (1); optional `program`, `version`, `seed`, `workload`, `nodes` (their names; events count them from 1),
-//! `shards`, `started` (RFC 3339), and `settings`, each of them optional: `durability` of writes that don't say it (`sync` or `async`),
-//! `sessions` (whether writes carried session numbers, so that none takes effect twice), `clock_drift_ppm` (by how many millionths a
-//! node's clock may differ from the history's), `age_slack_micros` (what is added to each age that a node tells: its rounding),
-//! `async_commands_max` (most async writes of a shard that may be acknowledged and uncommitted); others are shown as they are.
+//! **`about`** has the field `format` (1). Its optional fields are `program`, `version`, `seed`, `workload`, `nodes`
+//! (the node names, which events refer to by 1-based index), `shards`, `started` (RFC 3339) and `settings`. All
+//! settings are optional, and unknown settings are displayed unchanged:
+//! - `durability`: the mode of writes that don't specify one, `sync` or `async`;
+//! - `sessions`: whether writes carried session sequence numbers, so that no write takes effect twice;
+//! - `clock_drift_ppm`: the maximum drift of a node's clock against the history's clock, in parts per million;
+//! - `age_slack_micros`: added to every age that a node reports, to allow for rounding;
+//! - `async_commands_max`: the maximum number of acknowledged but uncommitted async writes per shard.
 //!
-//! **Every line of an operation**: `id` (its number, unlike any other's), `event` (a counter of the whole run: a call or answer that
-//! came later has a greater one, no two have the same), `micros` (microseconds since the run began, by one clock for all clients, which
-//! never goes back as events go on).
+//! **Every line of an operation** has:
+//! - `id`: the operation's unique number;
+//! - `event`: a run-wide counter, which is unique and higher for every later invocation or completion;
+//! - `micros`: microseconds since the start of the run. All clients share one clock, which never goes backwards as
+//!   `event` increases.
 //!
-//! **`invoke`**: `client`, `f`, and
-//! - `get`: `key`; optional `consistency`: `linearizable` (if left out), `stale`, or `bounded` with `age_micros_max`, microseconds;
-//! - `put`: `key`, `value`; `delete`: `key`; both: optional `if_absent` (true) or `if_revision`, `previous` (true if the entry before was
-//!   asked for), `mode` (`sync` or `async`);
+//! **`invoke`** has `client` and `f`. The other fields depend on `f`:
+//! - `get`: `key`, and optionally `consistency`, which is `linearizable` (the default), `stale`, or `bounded` together
+//!   with `age_micros_max` in microseconds;
+//! - `put`: `key` and `value`; `delete`: `key`. Both optionally have `if_absent` (true) or `if_revision`, `previous`
+//!   (true if the previous entry was requested) and `mode` (`sync` or `async`);
 //! - `wait_durable`: `token`;
-//! - `txn`: `steps`, such as `[["append","k1",7],["r","k2",[]]]`. No element is appended to a key twice.
+//! - `txn`: `steps`, for example `[["append","k1",7],["r","k2",[]]]`. No element is appended to the same key twice.
 //!
-//! **`ok`**, by the call:
-//! - `get`: `found` (`null`, or `revision` and `value`); optional `at` (the shard's revision at that state), `age_micros` (how old the
-//!   state was at most, microseconds by the node's clock: 0 if left out; `null` if the node could not say);
-//! - `put` and `delete`: `revision` (0 for the delete of an absent key); optional `previous` (`null`: absent; left out: not told), `token`;
-//! - the same with `"accepted":true` and `token` in place of `revision`: acknowledged before it was committed, it may yet be lost;
-//! - `wait_durable`: `durability`: `durable`, `lost`, or `unknown` (too old to tell);
-//! - `txn`: the same `steps`, with the lists that were read.
+//! **`ok`** has fields that depend on the call:
+//! - `get`: `found` (`null`, or an object with `revision` and `value`). Optionally also `at` (the shard's revision in
+//!   the state that was read) and `age_micros` (an upper bound on the age of that state, in microseconds on the node's
+//!   clock; 0 if omitted, and `null` if the node did not know it);
+//! - `put` and `delete`: `revision` (0 when deleting an absent key), and optionally `previous` (`null` if the key was
+//!   absent, omitted if not reported) and `token`;
+//! - `put` and `delete` that were acknowledged before they committed, and can still be lost: `"accepted":true` and
+//!   `token` instead of `revision`;
+//! - `wait_durable`: `durability`, which is `durable`, `lost`, or `unknown` if the write is too old to determine;
+//! - `txn`: the invocation's `steps`, with the lists that were read filled in.
 //!
-//! **`fail`**: it took no effect and never will. **`unknown`**: it may have, or may yet. Both: optional `kind` (a word of
-//! [`kv_core::error::ErrorKind`]; `Internal` if left out), `current` (with `Conflict`: the key's revision, 0 if it was absent).
+//! **`fail`** means that the operation had no effect and never will. **`unknown`** means that it may have taken effect,
+//! or still may. Both optionally have `kind` (the name of a [`kv_core::error::ErrorKind`], by default `Internal`) and
+//! `current` (for `Conflict`, the key's revision, or 0 if it was absent).
 //!
-//! **All completions**: optional `stamps`, the session numbers (shard, session, sequence) under which a write was sent. A **token** is
-//! (shard, term, index) of a write's place in the log.
+//! **All completions** optionally have `stamps`, the request ids (shard, session, sequence) under which a write was
+//! sent. A **token** is a write's position in the Raft log, as (shard, term, index).
 //!
-//! **Events**: `fault` (`name`, `nodes`, optional `detail`), `leader` (`shard`, `node`, `term`), `final_reads` (`event`: from there on
-//! every key that was written is read, and nothing is injected), `note` (`text`); all with `from_micros` and optional `until_micros`.
+//! **Events** are `fault` (`name`, `nodes`, optionally `detail`), `leader` (`shard`, `node`, `term`), `final_reads`
+//! (`event`, after which every written key is read and no faults are injected) and `note` (`text`). All events have
+//! `from_micros` and optionally `until_micros`.
 //!
-//! **Keys and values** are texts that are equal only if the bytes are. The judges read their contents in two workloads
-//! only. **No two puts of a run write the same value**, so that a read identifies the write that it saw. In the
-//! workload `append`, and at keys that begin with `append/`, a value is a list whose elements are joined by `,`, and
-//! each put adds one element at the end. In `counter`, and at keys that begin with `counter/`, a value is
-//! `COUNT/UNIQUE`, and each put adds one to the count.
+//! **Keys and values** are strings that are equal only if the underlying bytes are equal. **No two puts in a run write
+//! the same value**, so a read identifies the write that it observed. The checkers only interpret values in two
+//! workloads. In the `append` workload, and for keys that start with `append/`, a value is a list of elements separated
+//! by `,`, and each put appends one element. In the `counter` workload, and for keys that start with `counter/`, a
+//! value is `COUNT/UNIQUE`, and each put increments the count by one.
 //!
-//! Reading never panics, whatever the bytes. Reading and writing keep one line and the open operations in memory.
+//! Parsing never panics on any input. Reading and writing keep one line and the pending operations in memory.
 
 mod read;
 mod write;
@@ -68,10 +80,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::write::Writer;
 
-/// Maximum length of a line, in bytes. A longer line is refused.
+/// Maximum length of a line in a run file, in bytes. Longer lines are rejected.
 pub const LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The fields of all lines but the first. A field that a line does not have is `None`.
+/// Any line of a run file except the first. Fields that the line doesn't have are `None`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Line<'a> {
@@ -152,7 +164,8 @@ struct Entry<'a> {
     value: Cow<'a, str>,
 }
 
-/// In a call `previous` is a question (true); in a completion it is the answer (an entry, or `null`).
+/// The `previous` field of a write. In an invocation, it is `true` to request the key's previous entry. In a
+/// completion, it is that entry, or `null` if the key was absent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum PreviousField<'a> {
@@ -161,7 +174,8 @@ enum PreviousField<'a> {
     Was(Option<Entry<'a>>),
 }
 
-/// Reads a field that is present, `null` included. A missing field is the default, `None`.
+/// Deserializes a field that is present into `Some`, even if it is `null`. Only a missing field gets the default,
+/// `None`.
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }

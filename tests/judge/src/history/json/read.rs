@@ -1,4 +1,4 @@
-//! Reads a run. The error for the first invalid line says what was expected there.
+//! Parses a run from JSON Lines. Errors identify the first invalid line and what was expected there.
 
 use std::{
     borrow::Cow,
@@ -22,10 +22,10 @@ use crate::history::{
 };
 
 impl Run {
-    /// Reads a run.
+    /// Parses a run from JSON Lines.
     ///
     /// # Errors
-    /// The first line that is not valid in a run, with the reason.
+    /// Returns the number of the first invalid line, and the reason it is invalid.
     pub fn read(mut input: impl BufRead) -> Result<Self, ReadError> {
         let mut reader = RunReader::default();
         let mut bytes = Vec::new();
@@ -52,20 +52,21 @@ impl Run {
     }
 }
 
-/// The part of a run that was read so far.
+/// Accumulates a run while its file is parsed line by line.
 #[derive(Debug, Default)]
 struct RunReader {
     about: Option<RunMetadata>,
     operations: Vec<Operation>,
-    /// The place of the operation of each id.
+    /// Maps an operation id to its index in `operations`.
     places: HashMap<u64, usize>,
     transactions: Vec<Transaction>,
-    /// The place of the transaction of each id.
+    /// Maps a transaction id to its index in `transactions`.
     transaction_places: HashMap<u64, usize>,
     events: Vec<RunEvent>,
-    /// Each name once. A run of a million operations has few keys, and reads repeat the values of puts.
+    /// Interned keys and values. Sharing them saves memory, because even a run with a million operations has few keys,
+    /// and reads repeat the values of puts.
     names: HashSet<std::sync::Arc<str>>,
-    /// The names of texts that had to be escaped.
+    /// The keys and values that had to be escaped, in their escaped form.
     escaped_names: HashSet<Name>,
 }
 
@@ -267,7 +268,8 @@ impl RunReader {
         ObservedEntry { revision: Revision(entry.revision), value: self.name(&entry.value) }
     }
 
-    /// A name. The same text gives the same shared name.
+    /// Converts a key or value to a `Name`. Strings that need no escaping are interned, so repeated ones share an
+    /// allocation.
     fn name(&mut self, text: &str) -> Name {
         if let Some(known) = self.names.get(text) {
             return Name(known.clone());
@@ -285,7 +287,7 @@ impl RunReader {
         let Some(about) = self.about else {
             return Err(ReadError { line: 1, what: "expected an `about` line, found nothing".into() });
         };
-        // Other programs may write calls in another order than they made them.
+        // Other programs may write invocations in a different order than they made them.
         let history = History::from_operations(self.operations).in_order();
         let history = history.map_err(|what| ReadError { line: 0, what })?;
 

@@ -1,4 +1,5 @@
-//! Runs are written and read back; unusual lines of other programs are read, and invalid lines are refused.
+//! Tests that runs round-trip through JSON Lines, that unusual lines from other programs are accepted, and that invalid
+//! lines are rejected.
 
 use crate::history::{
     ReadError,

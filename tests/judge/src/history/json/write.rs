@@ -1,4 +1,4 @@
-//! Writes a run line by line, while it happens or afterwards.
+//! Writes a run as JSON Lines, either incrementally while it is in progress or all at the end.
 
 use std::io::{self, Write};
 
@@ -12,17 +12,17 @@ use crate::history::{
     transactions::{Element, Step},
 };
 
-/// Writes a run while it happens.
+/// Writes a run as JSON Lines, one invocation, completion or event at a time.
 #[derive(Debug)]
 pub struct Writer<W: Write> {
     out: W,
 }
 
 impl<W: Write> Writer<W> {
-    /// A writer to `out`, which already has the first line. `out` should be buffered.
+    /// Creates a writer and writes the `about` header line to `out`, which should be buffered.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the write to `out` fails.
     pub fn new(mut out: W, about: &RunMetadata) -> io::Result<Self> {
         let mut first = serde_json::to_value(about)?;
         if let Some(fields) = first.as_object_mut() {
@@ -33,10 +33,10 @@ impl<W: Write> Writer<W> {
         Ok(Self { out })
     }
 
-    /// Writes a call.
+    /// Writes the `invoke` line of an operation.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the underlying write fails.
     pub fn invoke(&mut self, id: u64, client: u64, call: &Call, at: Moment) -> io::Result<()> {
         let mut line = Line { kind_of_line: "invoke".into(), client: Some(client), ..Line::at(id, at) };
 
@@ -74,10 +74,10 @@ impl<W: Write> Writer<W> {
         self.line(&line)
     }
 
-    /// Writes the answer to a call, with the session numbers under which it was sent if it is a write.
+    /// Writes the completion line of an operation. For a write, `stamps` holds the request ids under which it was sent.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the underlying write fails.
     pub fn complete(&mut self, id: u64, answer: &Answer, stamps: &[Stamp], at: Moment) -> io::Result<()> {
         let mut line = Line { kind_of_line: "ok".into(), ..Line::at(id, at) };
         line.stamps = stamps.iter().map(|stamp| [stamp.shard.0, stamp.session.0, stamp.sequence.0]).collect();
@@ -123,20 +123,20 @@ impl<W: Write> Writer<W> {
         self.line(&line)
     }
 
-    /// Writes the call of a transaction.
+    /// Writes the `invoke` line of a transaction.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the underlying write fails.
     pub fn invoke_transaction(&mut self, id: u64, client: u64, steps: &[Step], at: Moment) -> io::Result<()> {
         let steps = Some(steps.iter().map(step_of).collect());
         let f = Some("txn".into());
         self.line(&Line { kind_of_line: "invoke".into(), client: Some(client), f, steps, ..Line::at(id, at) })
     }
 
-    /// Writes the end of a transaction.
+    /// Writes the completion line of a transaction. `steps` is only included if the transaction succeeded.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the underlying write fails.
     pub fn complete_transaction(&mut self, id: u64, end: End, steps: &[Step], at: Moment) -> io::Result<()> {
         let kind = match end {
             End::Ok => "ok",
@@ -147,10 +147,10 @@ impl<W: Write> Writer<W> {
         self.line(&Line { kind_of_line: kind.into(), steps, ..Line::at(id, at) })
     }
 
-    /// Writes an event of the run.
+    /// Writes the line for a cluster event, such as an injected fault or a leader change.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the underlying write fails.
     pub fn event(&mut self, event: &RunEvent) -> io::Result<()> {
         let mut line =
             Line { from_micros: Some(event.from_micros), until_micros: event.until_micros, ..Line::default() };
@@ -179,18 +179,18 @@ impl<W: Write> Writer<W> {
         self.line(&line)
     }
 
-    /// Flushes the output.
+    /// Flushes the underlying writer.
     ///
     /// # Errors
-    /// If flushing fails.
+    /// Fails if the flush fails.
     pub fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
 
-    /// Flushes the output and returns it.
+    /// Flushes the underlying writer and returns it.
     ///
     /// # Errors
-    /// If flushing fails.
+    /// Fails if the flush fails.
     pub fn finish(mut self) -> io::Result<W> {
         self.out.flush()?;
         Ok(self.out)
@@ -203,10 +203,10 @@ impl<W: Write> Writer<W> {
 }
 
 impl Run {
-    /// Writes the whole run.
+    /// Writes the entire run to `out` as JSON Lines, then flushes and returns `out`.
     ///
     /// # Errors
-    /// If writing fails.
+    /// Fails if the write to `out` fails.
     pub fn write<W: Write>(&self, out: W) -> io::Result<W> {
         let mut writer = Writer::new(out, &self.about)?;
         for operation in self.history.operations() {

@@ -1,10 +1,10 @@
-//! Campaigns: long series of runs whose totals are kept in a committed file. It says how much was ever simulated, with
-//! which faults, and which seeds failed.
+//! Simulation campaigns: long series of runs whose totals are kept in a committed file. The file shows how much has
+//! been simulated overall, with which faults, and which seeds failed.
 //!
-//! A campaign is one line: its first and last seed, the simulated hours, the failed runs, and the faults by kind. Lines
-//! are appended and never change once their campaign is over, so that two branches merge. An interrupted campaign has
-//! its line as of its last full hundred runs, and the next one begins after the last seed of all. Two processes must
-//! not write to the same file at once; `--jobs 2` uses two cores.
+//! Each campaign is one line with its first and last seed, the simulated hours, the failed runs, and the fault counts
+//! by kind. Lines are appended and never change after their campaign finishes, so that branches can be merged. An
+//! interrupted campaign's line covers its last full hundred runs, and the next campaign starts after the highest seed
+//! in the file. Two processes must not write to the same file concurrently. To use two cores, pass `--jobs 2`.
 
 use std::{
     collections::BTreeMap,
@@ -15,18 +15,18 @@ use std::{
 use kv_judge::records::simulated;
 use kv_sim::simulator::report::Report;
 
-/// The first seed of the first campaign, far from those that people try by hand.
+/// The seed at which the first campaign starts. It is far above the seeds that people try by hand.
 const SEED_FIRST: u64 = 1_000_000;
 
-/// The file is updated after so many runs.
+/// Number of runs between updates of the campaign file.
 const RUNS_BETWEEN_WRITES: u64 = 100;
 
-/// A running campaign.
+/// A simulation campaign in progress: a long series of runs whose totals are recorded in a file.
 pub(crate) struct Campaign {
     path: PathBuf,
-    /// The lines of the file without that of this campaign.
+    /// The lines that the file had before this campaign started.
     before: Vec<String>,
-    /// The simulated hours of these lines.
+    /// Total simulated hours of all earlier campaigns in the file.
     hours_before: f64,
     first: u64,
     last: u64,
@@ -36,10 +36,10 @@ pub(crate) struct Campaign {
 }
 
 impl Campaign {
-    /// Begins a campaign after those in the file.
+    /// Starts a campaign whose seeds follow those already recorded in the file at `path`.
     ///
     /// # Errors
-    /// If the file can't be read, or a line in it does not describe a campaign; with a description.
+    /// Returns an error message if the file can't be read or contains a malformed line.
     pub(crate) fn begin(path: &Path) -> Result<Self, String> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => HEAD.to_owned(),
@@ -62,15 +62,15 @@ impl Campaign {
         })
     }
 
-    /// The campaign's first seed.
+    /// Returns the campaign's first seed.
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
 
-    /// Adds a run.
+    /// Adds a run to the campaign's totals, and periodically updates the campaign file.
     ///
     /// # Errors
-    /// If the file can't be written; with a description.
+    /// Returns an error message if the file can't be written.
     pub(crate) fn add(&mut self, report: &Report) -> Result<(), String> {
         self.last = report.plan.seed;
         self.micros += report.simulated_micros;
@@ -83,10 +83,10 @@ impl Campaign {
         if (self.last + 1 - self.first).is_multiple_of(RUNS_BETWEEN_WRITES) { self.write() } else { Ok(()) }
     }
 
-    /// Updates the file.
+    /// Atomically rewrites the campaign file with the current totals.
     ///
     /// # Errors
-    /// If the file can't be written; with a description.
+    /// Returns an error message if the file can't be written.
     pub(crate) fn write(&self) -> Result<(), String> {
         let mut text = self.before.join("\n") + "\n";
         if self.micros > 0 {
@@ -97,7 +97,7 @@ impl Campaign {
         written.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// The total of the file, including this campaign, in a sentence.
+    /// Returns a sentence that states the total simulated time in the campaign file, including this campaign.
     pub(crate) fn total(&self) -> String {
         let hours = self.hours_before + self.micros as f64 / 3_600e6;
         format!("{} tells of {:.1} simulated days", self.path.display(), hours / 24.0)
@@ -116,6 +116,6 @@ impl Campaign {
     }
 }
 
-/// The first line of a new file.
+/// The header comment of a new campaign file.
 const HEAD: &str = "# What was simulated: a line a campaign, written by `sim --campaign`. Seeds of different lines mean what the simulator \
                     was then.";

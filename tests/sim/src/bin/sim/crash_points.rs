@@ -1,5 +1,5 @@
-//! `sim --crash-points`: crashes one machine of a recorded run at every step of its disk, and reports how many disk
-//! states that covered.
+//! `sim --crash-points`: crashes one machine of a recorded run at every disk operation, and reports how many disk
+//! states were covered.
 
 use std::process::ExitCode;
 
@@ -7,10 +7,11 @@ use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 use super::out::print_line;
 
-/// For every so many states, one whole cluster continues after a crash.
+/// Number of disk states visited for each test in which a whole cluster keeps running after the crash.
 const STATES_PER_CLUSTER: u64 = 5_000;
 
-/// Visits about `states` disk states for each of `runs` seeds, half of them in each kind of recorded run.
+/// Tests crash recovery from about `states` disk states for each of `runs` seeds. The states are divided evenly between
+/// the two kinds of recorded run.
 pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bool) -> ExitCode {
     let mut failed = false;
     let began = super::cpu_seconds();
@@ -46,7 +47,7 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Shortens a description that quotes the contents of two logs.
+/// Truncates a failure description, which can be very large because it quotes the contents of two logs.
 fn shortened(what: &str) -> String {
     const LENGTH_MAX: usize = 4_000;
     let mut text: String = what.chars().take(LENGTH_MAX).collect();

@@ -1,4 +1,4 @@
-//! Handles a failed run: shrinks it, explains it, and keeps its plan on request.
+//! Handles a failed simulation run: shrinks it, explains it, and optionally saves its plan.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::{
     seeds::{self, FinishedRun},
 };
 
-/// Shrinks a failed run and explains it, with the command that repeats it.
+/// Shrinks a failed run, then prints an explanation and the command that reproduces it.
 pub(crate) fn report_failure(arguments: &Arguments, failed: FinishedRun) {
     let began = seeds::cpu_seconds();
     let most = arguments.shrink_secs;
@@ -33,7 +33,7 @@ pub(crate) fn report_failure(arguments: &Arguments, failed: FinishedRun) {
         ));
     }
 
-    // The run is repeated because the explanation needs a timeline.
+    // Run the plan again, because the explanation needs a timeline.
     let again = seeds::run_one(plan.clone(), Trace::new(None).with_timeline());
     for line in failure::explain(&again.report, &again.history).lines() {
         print_line(format_args!("  {line}"));
@@ -53,7 +53,7 @@ pub(crate) fn report_failure(arguments: &Arguments, failed: FinishedRun) {
     }
 }
 
-/// Keeps a plan as a file in `tests/sim/seeds`.
+/// Saves a simulation plan as a file in `tests/sim/seeds`, with `why` as its header comment.
 pub(crate) fn save(name: &str, why: &str, plan: &Plan) {
     let path = seeds_directory().join(format!("{name}.seed"));
     let text = format!("# {why}\n{}", plan.to_text());
@@ -63,7 +63,7 @@ pub(crate) fn save(name: &str, why: &str, plan: &Plan) {
     }
 }
 
-/// The command that runs a plan again and writes its trace.
+/// Returns the command line that reruns a plan with tracing enabled.
 fn command(arguments: &Arguments, plan: &Plan) -> String {
     let mut command = "cargo run --profile sim -p kv-sim --".to_owned();
     if let Some(bug) = &arguments.mutant {

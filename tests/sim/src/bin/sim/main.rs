@@ -1,9 +1,9 @@
-//! `sim`: runs the whole algorithm under faults in simulated time, and reports the properties that did not hold.
+//! `sim`: runs kv's whole algorithm under injected faults in simulated time, and reports any violated properties.
 //!
-//! `sim --seed 1 --runs 100` runs the seeds 1 to 100. A run depends on its seed alone. If one fails, `sim` shrinks it,
-//! explains it (the promise, the smallest history, the nodes' timeline, the command that repeats it), and exits with
-//! status 1. `sim --mutants` builds a copy of itself with planted bugs and shows that each is found. `sim
-//! --campaign` adds up long series of runs in a file.
+//! `sim --seed 1 --runs 100` runs seeds 1 to 100. A run depends only on its seed. If a run fails, `sim` shrinks it and
+//! exits with status 1, after printing the violated guarantee, a minimal history, the nodes' timeline, and the command
+//! that reproduces the failure. `sim --mutants` builds a copy of the simulator with planted bugs and checks that each
+//! is detected. `sim --campaign` records the totals of a long series of runs in a file.
 
 mod campaign;
 mod crash_points;
@@ -32,130 +32,137 @@ use self::{
     seeds::{FinishedRun, cpu_seconds},
 };
 
-/// Runs the whole algorithm under faults in simulated time
+/// Runs kv's whole algorithm under injected faults in simulated time
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The first seed.
+    /// The first seed to run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many seeds to run, one after the other.
+    /// Number of consecutive seeds to run.
     #[arg(long, default_value_t = 1)]
     runs: u64,
-    /// Runs the plan in this file (as kept in tests/sim/seeds) instead of drawing one.
+    /// Runs the plan in this file (such as one from tests/sim/seeds) instead of generating a plan from the seed.
     #[arg(long, value_name = "FILE", conflicts_with = "seed")]
     plan: Option<PathBuf>,
-    /// Overrides a choice of the plan, as `nodes=3`; the report of a failed run names the choices.
+    /// Overrides a setting of the plan, for example `nodes=3`. The report of a failed run lists the settings.
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
-    /// Threads, each with a seed of its own.
+    /// Number of seeds to run in parallel, each on its own thread.
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// CPU seconds in which a failed run is shrunk; 0 leaves it as it is.
+    /// Maximum CPU time to spend on shrinking a failed run, in seconds. 0 disables shrinking.
     #[arg(long, default_value_t = 60.0)]
     shrink_secs: f64,
-    /// Keeps the plan (of the first failed run after shrinking, or of a single run) as tests/sim/seeds/NAME.seed.
+    /// Saves the plan as tests/sim/seeds/NAME.seed. This is the shrunk plan of the first failed run, or the plan of a
+    /// single run.
     #[arg(long, value_name = "NAME")]
     save: Option<String>,
-    /// With `--save`: a sentence that says why the plan is kept.
+    /// With `--save`: a sentence that explains why the plan is worth keeping.
     #[arg(long, value_name = "SENTENCE", requires = "save")]
     why: Option<String>,
-    /// Adds the totals of these runs to this file, and begins after the last seed in it.
+    /// Adds the totals of these runs to the given campaign file, starting after the last seed recorded in it.
     #[arg(long, value_name = "FILE")]
     campaign: Option<PathBuf>,
-    /// Runs one seed after the other until so many days were simulated in all.
+    /// Runs consecutive seeds until the total simulated time reaches this number of days.
     #[arg(long)]
     days: Option<f64>,
-    /// Length of the phase with faults in simulated seconds; drawn from the seed if not given.
+    /// Duration of the fault injection phase, in simulated seconds. By default, it is derived from the seed.
     #[arg(long)]
     sim_secs: Option<u64>,
-    /// No faults, 3 nodes, 4 shards, 10 operations a second: measures the speed of the simulator.
+    /// Measures the simulator's speed with a light workload: no faults, 3 nodes, 4 shards and 10 operations per second.
     #[arg(long)]
     light: bool,
-    /// Short runs that consist mostly of scans, watches, expiry and transactions, with many splits.
+    /// Uses short runs that focus on scans, watches, expiry and transactions, with many shard splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign"])]
     data: bool,
-    /// Short runs that consist mostly of transactions over shards.
+    /// Uses short runs that focus on cross-shard transactions.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data"])]
     transactions: bool,
-    /// Short runs in which leaders with read leases are deposed again and again.
+    /// Uses short runs in which leaders that hold read leases are repeatedly deposed.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions"])]
     leases: bool,
-    /// Runs with one backup after the other, most of them with many transactions over shards, moves and splits.
+    /// Takes backups continuously. Most runs also have many cross-shard transactions, replica moves and shard splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases"])]
     backups: bool,
-    /// Short runs with publishers, consumers and subscribers of a topic, a third of them with backups.
+    /// Uses short runs with a topic's publishers, consumers and subscribers. A third of the runs also take backups.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
     topics: bool,
-    /// Short runs with many snapshots, and with faults at the steps of their cuts.
+    /// Uses short runs that open many read snapshots, and injects faults at each step of taking a snapshot's cut.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
     snapshots: bool,
-    /// Writes all events as text to this file (`-` is the standard output).
+    /// Writes a text trace of all events to this file, or to standard output for `-`.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
-    /// Writes the clients' history to this file.
+    /// Writes the history of client operations to this file.
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Prints only one line for each run.
+    /// Prints only one line per run.
     #[arg(long)]
     brief: bool,
     /// Continues with the next seed after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Crashes one machine at every step of its disk in two recorded runs: one of faults, one of a join, moves and a split.
+    /// Crashes one machine at every disk operation in two recorded runs: one with faults, and one with a node join,
+    /// replica moves and a shard split.
     #[arg(long)]
     crash_points: bool,
     /// With `--crash-points`: the approximate number of disk states to visit.
     #[arg(long, default_value_t = 100_000)]
     states: u64,
-    /// Builds a copy of the sources with all planted bugs, and searches for each of them.
+    /// Builds a copy of the sources with all mutants (planted bugs), and checks that the simulator detects each one.
     #[arg(long)]
     mutants: bool,
-    /// With `--mutants`: only these bugs, as `vote-before-sync,failed-sync-ignored`.
+    /// With `--mutants`: tests only these mutants, for example `vote-before-sync,failed-sync-ignored`.
     #[arg(long, value_name = "BUGS", value_delimiter = ',')]
     only: Vec<String>,
-    /// Runs with one bug of tests/sim/bugs, in the copy that `--mutants` builds.
+    /// Runs with one mutant from tests/sim/bugs enabled, using the copy of the sources that `--mutants` builds.
     #[arg(long, value_name = "BUG")]
     mutant: Option<String>,
-    /// Runs a cluster under every directed network of five nodes: safe in all, live wherever a node reaches a majority.
+    /// Runs a five-node cluster under every directed network topology. It must be safe in all of them, and live
+    /// whenever some node can reach a quorum.
     #[arg(long)]
     networks: bool,
-    /// Measures the cluster's peak load, then offers ten times as much: goodput, elections and queues must hold.
+    /// Measures the cluster's peak throughput, then offers ten times that load and checks goodput, elections and queue
+    /// sizes.
     #[arg(long)]
     overload: bool,
-    /// Lets a cluster lose nodes for good, and recovers it from the disks that are left.
+    /// Makes a cluster lose nodes permanently, and recovers it from the remaining disks.
     #[arg(long)]
     recoveries: bool,
-    /// Aims faults at single steps of moves and splits; the seeds take the scenarios in turn.
+    /// Injects faults at individual steps of replica moves and shard splits. Consecutive seeds cycle through the
+    /// scenarios.
     #[arg(long)]
     changes: bool,
-    /// Judges limits on time and work of scans, watches, expiry and transactions; the seeds take the scenarios in turn.
+    /// Checks the time and work limits of scans, watches, expiry and transactions. Consecutive seeds cycle through the
+    /// scenarios.
     #[arg(long)]
     limits: bool,
-    /// Judges the pauses of clients when nodes fail or are slow, and the placement of leaders; the seeds take the scenarios
-    /// in turn.
+    /// Checks how long clients stall when nodes fail or are slow, and where leaders are placed. Consecutive seeds cycle
+    /// through the scenarios.
     #[arg(long)]
     pauses: bool,
-    /// Judges that shards commit and keys expire while troubles last, with all features in use; the seeds take the
-    /// scenarios in turn.
+    /// Checks that shards keep committing and keys keep expiring during sustained faults, with all features in use.
+    /// Consecutive seeds cycle through the scenarios.
     #[arg(long)]
     troubles: bool,
-    /// Judges that no caller on a healthy cluster waits for a tick; the seeds take the scenarios in turn.
+    /// Checks that no request to a healthy cluster has to wait for a timer tick. Consecutive seeds cycle through the
+    /// scenarios.
     #[arg(long)]
     wakes: bool,
-    /// With `--networks`: the first network.
+    /// With `--networks`: the index of the first network topology to run.
     #[arg(long, default_value_t = 0)]
     from: usize,
-    /// With `--networks`: the number of networks.
+    /// With `--networks`: the number of network topologies to run.
     #[arg(long, default_value_t = usize::MAX)]
     count: usize,
-    /// Prints how often each named point of the core was reached, with those that were never reached at the top.
+    /// Prints how often each coverage point in the core was reached, starting with the points that were never reached.
     #[arg(long)]
     points: bool,
-    /// Fails if a required point was never reached: `day` requires the points that each simulated day reaches, `runs`
-    /// all that any run reaches.
+    /// Fails if a required coverage point was never reached. `day` requires the points that every simulated day should
+    /// reach, and `runs` also requires the rare points.
     #[arg(long, value_name = "WHICH")]
     points_required: Option<points::RequiredPoints>,
-    /// Ends after this many seconds of CPU time, with status 3 if nothing failed by then.
+    /// Stops starting new runs after this many seconds of CPU time.
     #[arg(long)]
     cpu_secs: Option<f64>,
 }
@@ -229,7 +236,7 @@ fn refuse(reason: &str) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// The plan of a seed, with the choices that the arguments override.
+/// Builds the simulation plan for a seed, or loads it from `--plan`, and applies the command-line overrides.
 fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     let mut plan = match &arguments.plan {
         Some(path) => {
@@ -262,10 +269,10 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     Ok(plan)
 }
 
-/// A day, in microseconds.
+/// Number of microseconds in a day.
 const DAY_MICROS: f64 = 86_400e6;
 
-/// The totals of all runs.
+/// Totals accumulated over all simulation runs in this process.
 struct RunTotals {
     campaign: Option<Campaign>,
     failed: u64,
@@ -275,7 +282,7 @@ struct RunTotals {
 }
 
 impl RunTotals {
-    /// Adds and reports a run; returns false if it was the last.
+    /// Adds a finished run to the totals and prints its report. Returns whether to continue with the next run.
     fn record_run(&mut self, arguments: &Arguments, run: FinishedRun) -> bool {
         self.simulated_micros += run.report.simulated_micros;
         self.reach.add(&run.report);
@@ -297,7 +304,7 @@ impl RunTotals {
 
         if run.report.failure.is_some() {
             self.failed += 1;
-            // The first failure is explained in full; for later ones the seed is enough.
+            // Only the first failure is explained in full. For later ones, the seed is enough.
             if self.failed == 1 {
                 failing::report_failure(arguments, run);
             }

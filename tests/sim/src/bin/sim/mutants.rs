@@ -1,11 +1,13 @@
-//! Shows that the simulator finds bugs: builds a copy of itself with the [planted] bugs, and runs it with
-//! each of them.
+//! Mutation testing for the simulator: builds a copy of it with the [planted] bugs (mutants), and runs the copy with
+//! each mutant enabled.
 //!
-//! The copy first plays the bug's *witness*, the seed that found it last. If that seed holds now, the copy runs seeds from
-//! 1 on, for at most a minute of CPU time, and the first that fails is stored as the new witness. A witness must hold
-//! without the bug, and so must some control runs. The standard output gets a Markdown table and nothing else.
+//! The copy first replays the mutant's *witness*, the seed that last reproduced it. If that seed now passes, the copy
+//! searches seeds starting at 1 for up to a minute of CPU time, and the first failing seed is stored as the new
+//! witness. A witness must pass without the mutant, and so must a few control runs. Only the results, as a Markdown
+//! table, are written to standard output.
 //!
-//! The copy has no assertions: a check that watches the core from outside must find each bug.
+//! Assertions are disabled in the copy, so each mutant must be detected by a checker that observes the core from
+//! outside.
 
 use std::{
     env,
@@ -20,39 +22,39 @@ use kv_sim::{
 
 use super::out::print_line;
 
-/// A bug that is not found within so many CPU seconds counts as missed.
+/// Maximum CPU time to search for a mutant, in seconds. A mutant that is not detected in this time counts as missed.
 const CPU_SECS_MAX: f64 = 60.0;
 
-/// The number of seeds in a control run without a bug.
+/// Number of seeds per scenario in a control run, which has no mutant enabled.
 const CONTROL_RUNS: u64 = 5;
 
-/// The copy of the workspace that has the bugs.
+/// A copy of the Cargo workspace with all mutants (planted bugs) patched in.
 struct MutantWorkspace {
-    /// Holds the sources and their build.
+    /// The directory that holds the patched sources and their build output.
     folder: PathBuf,
     bugs: Vec<Bug>,
 }
 
-/// The result of some runs.
+/// The result of searching seeds for a failure: the first failure, if any, and the CPU time used.
 #[derive(Default)]
 struct SearchResult {
     failure: Option<Failure>,
     seconds: String,
 }
 
-/// The first run that failed.
+/// The first failing run found by a seed search.
 struct Failure {
     seed: u64,
-    /// The property that did not hold.
+    /// The name of the violated property.
     property: String,
 }
 
-/// Whether this process is the copy, with a bug switched on.
+/// Checks whether this process is the mutant build of the simulator, based on its environment.
 pub(crate) fn is_planted() -> bool {
     env::var_os(VARIABLE).is_some()
 }
 
-/// Runs this process's command line in the copy, with one bug switched on.
+/// Builds the mutant copy of the simulator, and runs it with this process's arguments and the mutant `bug` enabled.
 pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
     let variant = MutantWorkspace::build(&[bug.to_owned()])?;
     let status = variant.sim(Some(bug)).args(env::args_os().skip(1)).status();
@@ -60,7 +62,8 @@ pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Searches for the named bugs, or for all. Succeeds only if each is found and the control runs hold.
+/// Searches for the mutants named in `only`, or for all mutants if it is empty. Returns a successful exit code only if
+/// every mutant is detected and the control runs pass.
 pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     let variant = MutantWorkspace::build(only)?;
     let bugs: Vec<_> = variant.bugs.iter().filter(|bug| only.is_empty() || only.contains(&bug.name)).collect();
@@ -69,7 +72,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     row(["---", "---", "---", "---:", "---:", "---"]);
     let mut failed = 0;
 
-    // A search that fails without any bug would seem to find every bug.
+    // A search that fails even without a mutant would appear to detect every mutant.
     if only.is_empty() {
         for search in SEARCHES {
             let searched = variant.control(search);
@@ -107,7 +110,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The root of the workspace.
+/// Returns the root directory of the Cargo workspace.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -117,7 +120,7 @@ fn row(cells: [&str; 6]) {
 }
 
 impl MutantWorkspace {
-    /// Plants all bugs and builds the copy, unless one of `wanted` is no bug.
+    /// Patches all mutants into a copy of the workspace and builds it. Fails early if `wanted` names an unknown mutant.
     fn build(wanted: &[String]) -> Result<Self, String> {
         let root = root();
         let variant = Self { folder: root.join("target/mutants"), bugs: planted::read_all(&root)? };
@@ -145,7 +148,7 @@ impl MutantWorkspace {
         sim
     }
 
-    /// Plays the bug's witness, or searches for a new one.
+    /// Replays the mutant's known reproducing seed, and searches for a new one if that seed no longer fails.
     fn find(&self, bug: &Bug) -> Option<SearchResult> {
         let from = |seed| {
             let mut sim = self.sim(Some(&bug.name));
@@ -167,27 +170,28 @@ impl MutantWorkspace {
                 return Some(searched);
             }
 
-            // Some bugs keep state from one run to the next, but a witness must fail by itself. So the search starts
-            // again at this seed.
+            // Some mutants carry state from one run to the next, but a witness must fail when it runs alone. Restart
+            // the search at this seed to confirm it.
             first = seed;
             secs_left = (secs_left - searched.seconds.parse::<f64>().ok()?).max(0.0);
         }
     }
 
-    /// Whether the seed that has found a bug holds without it.
+    /// Checks that the seed that detected a mutant passes with the mutant disabled.
     fn passes_without(&self, bug: &Bug, seed: u64) -> bool {
         let ended = self.sim(None).args(search_arguments(&bug.search, &bug.hint, seed)).output();
         ended.is_ok_and(|ended| ended.status.success())
     }
 
-    /// Whether these tests pass at their small size, as `cargo test` runs them.
+    /// Checks whether the tests that match `filter` pass at their default small size, as under `cargo test`, optionally
+    /// with a mutant enabled.
     fn tests_pass(&self, filter: &str, bug: Option<&str>) -> bool {
         let mut tests = self.cargo("test");
         tests.env(VARIABLE, bug.unwrap_or_default()).env_remove("KV_SWEEP").args(["--test", "sim", filter]);
         tests.output().is_ok_and(|ended| ended.status.success())
     }
 
-    /// Runs the first seeds of a search without any bug.
+    /// Runs the first few seeds of a search with no mutant enabled, as a control.
     fn control(&self, search: &str) -> Option<SearchResult> {
         let scenarios = match search {
             "changes" => changes::SCENARIO_COUNT,
@@ -202,22 +206,24 @@ impl MutantWorkspace {
     }
 }
 
-/// Runs the copy from the seed `first` on; `None` if it could not be run, or failed without a verdict.
+/// Runs a `sim` command that starts at seed `first`, and parses its output. Returns `None` if the command could not be
+/// run, or failed without reporting a result.
 fn run(sim: &mut Command, first: u64) -> Option<SearchResult> {
     let output = sim.stderr(Stdio::inherit()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let seconds = text.lines().last()?.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
 
-    // `--overload` runs one seed, and does not name it.
+    // `--overload` runs a single seed and doesn't print it.
     let under_load = text.lines().find_map(|line| line.strip_prefix("FAILED: "));
     let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, property: by.to_owned() }));
 
-    // Status 3 means that the time was over before a seed failed.
+    // Status 3 is also accepted, to mean that time ran out before a seed failed. `sim` itself exits with 0 in that
+    // case.
     let is_verdict = failure.is_some() || matches!(output.status.code(), Some(0 | 3));
     is_verdict.then_some(SearchResult { failure, seconds })
 }
 
-/// The first seed that the output of `sim` reports as failed.
+/// Parses the output of `sim` for the first failed seed and the property that it violated.
 fn failed_seed(text: &str) -> Option<Failure> {
     let mut lines = text.lines().skip_while(|line| !line.ends_with(": FAILED"));
     let seed = lines.next()?.strip_prefix("seed ")?.strip_suffix(": FAILED")?.parse().ok()?;

@@ -1,7 +1,7 @@
-//! `sim --networks`: runs a cluster under every directed network of five nodes, and heals it.
+//! `sim --networks`: runs a five-node cluster under every directed network topology, and then heals the network.
 //!
-//! Prints a line for each network that stalls a shard although some node has links with a majority. Fails at a network
-//! that is not safe, or that stalls a shard and is not among the known exceptions.
+//! Prints a line for each topology that stalls a shard even though some node is connected to a quorum. Fails if a
+//! topology violates safety, or if it stalls a shard and is not a known exception.
 
 use std::process::ExitCode;
 
@@ -12,7 +12,7 @@ use kv_sim::simulator::scenarios::{
 
 use super::{Arguments, cpu_seconds, out::print_line, trace};
 
-/// Runs the networks that the arguments select.
+/// Runs the network topologies selected by `--from` and `--count`.
 pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
     let mut run = 0;
     let mut owed = 0;

@@ -1,4 +1,4 @@
-//! `sim --overload`: offers ten times the load that a cluster can serve.
+//! `sim --overload`: offers a cluster ten times the load that it can serve.
 
 use std::process::ExitCode;
 
@@ -6,10 +6,10 @@ use kv_sim::simulator::scenarios::overload::{self, LoadMeasurement};
 
 use super::{Arguments, cpu_seconds, out::print_line};
 
-/// How long each load is measured, in seconds.
+/// Duration of the measurement at each load level, in seconds.
 const SECS: u64 = 4;
 
-/// Measures, prints the figures, and fails if a promise did not hold.
+/// Runs the overload test and prints its measurements. Returns a failure exit code if a guarantee was violated.
 pub(super) fn overload(arguments: &Arguments) -> ExitCode {
     let began = cpu_seconds();
     let figures = match arguments.brief {

@@ -1,20 +1,21 @@
-//! `sim --points` and `sim --points-required`: the named points of the core that the runs reached.
+//! `sim --points` and `sim --points-required`: reports which of the core's coverage points the runs reached.
 
 use clap::ValueEnum;
 use kv_sim::simulator::report::points_reached::{PointCoverage, Required};
 
 use crate::out::print_line;
 
-/// The points that must have been reached.
+/// Selects which coverage points the runs must reach.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum RequiredPoints {
-    /// Those that each simulated day reaches.
+    /// The points that every simulated day should reach.
     Day,
-    /// All that any run reaches.
+    /// All points that random runs can reach, including rare ones.
     Runs,
 }
 
-/// Prints the table on request; returns false if a required point was never reached.
+/// Prints the coverage table if `table` is set, and lists the required coverage points that were never reached. Returns
+/// `false` if there are any.
 pub(crate) fn report_coverage(reach: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
     if table {
         print_line(reach);

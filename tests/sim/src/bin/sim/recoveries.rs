@@ -1,5 +1,5 @@
-//! `sim --recoveries`: clusters lose nodes for good, and are recovered from the disks that are left. Each seed
-//! is also restored from copies, under a client that lives on.
+//! `sim --recoveries`: clusters lose nodes permanently and are recovered from the remaining disks. For each seed, a
+//! cluster is also restored from copies of its disks while a client keeps running.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,7 @@ use kv_sim::simulator::scenarios::{recovery, restores};
 
 use super::{Arguments, cpu_seconds, out::print_line, trace};
 
-/// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
+/// Runs the restore and recovery tests for consecutive seeds. Stops at the first failure unless `--keep-going` is set.
 pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
     let mut sum = recovery::RecoveryStats::default();
     let mut failed = 0;

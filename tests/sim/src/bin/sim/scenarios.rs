@@ -1,4 +1,5 @@
-//! `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`: scenarios that the seeds take in turn.
+//! `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`: scenario suites, in which consecutive seeds
+//! cycle through the scenarios.
 
 use std::process::ExitCode;
 
@@ -6,7 +7,7 @@ use kv_sim::simulator::{report::trace::Trace, scenarios::changes::ScenarioOutcom
 
 use super::{Arguments, cpu_seconds, out::print_line, trace};
 
-/// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
+/// Runs a scenario suite for consecutive seeds. Stops at the first failure unless `--keep-going` is set.
 pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
     let mut runs = 0;
     let mut failed = 0;

@@ -1,5 +1,4 @@
-//! Runs seeds one after the other, or on several threads at once. In both cases the results are reported in the order
-//! of the seeds.
+//! Runs seeds sequentially or on several threads in parallel. Either way, results are reported in seed order.
 
 use std::{
     collections::BTreeMap,
@@ -17,20 +16,22 @@ use kv_sim::simulator::{
     run,
 };
 
-/// A finished run.
+/// The report and client history of a finished simulation run.
 pub(crate) struct FinishedRun {
     pub(crate) report: Report,
     pub(crate) history: History,
-    /// The CPU seconds that it took.
+    /// The CPU time that the run took, in seconds.
     pub(crate) seconds: f64,
 }
 
-/// The most finished runs that wait for the report of an earlier one.
+/// Capacity of the channel that carries finished runs from the worker threads to the reporting thread.
 const BUFFERED_RESULTS_MAX: usize = 16;
 
-/// Runs the plans that `plans` returns for the numbers from 0 on, until it returns none or `take` returns false. `take`
-/// gets the results in the order of the numbers. With one job everything happens on this thread, with a trace from
-/// `trace`; otherwise there are no traces.
+/// Runs the plans that `plans` returns for 0, 1, 2 and so on, and passes the results to `take` in that order. Stops
+/// when `plans` returns `None` or `take` returns `false`.
+///
+/// With one job, everything runs on the current thread and each run gets a trace from `trace`. With more jobs, tracing
+/// is disabled.
 pub(crate) fn run_each(
     jobs: usize,
     plans: impl Fn(u64) -> Option<Plan> + Sync,
@@ -62,10 +63,10 @@ pub(crate) fn run_each(
             });
         }
 
-        // The loop below ends only when all senders are gone, this one included.
+        // The loop below only finishes once all senders are dropped, including this one.
         drop(tell);
 
-        // Runs end in any order, so each result waits here until those with lower numbers are taken.
+        // Runs finish in any order, so each result is buffered here until all earlier ones were passed to `take`.
         let mut waiting = BTreeMap::new();
         let mut turn = 0;
         for (number, run) in ended {
@@ -81,14 +82,14 @@ pub(crate) fn run_each(
     });
 }
 
-/// Runs a plan on this thread.
+/// Runs a simulation plan on the current thread and measures its CPU time.
 pub(crate) fn run_one(plan: Plan, trace: Trace) -> FinishedRun {
     let before = thread_seconds();
     let (report, history) = run(plan, trace);
     FinishedRun { report, history, seconds: thread_seconds() - before }
 }
 
-/// The CPU time of this process, in seconds.
+/// Returns the CPU time used by this process, in seconds.
 pub(crate) fn cpu_seconds() -> f64 {
     seconds(rustix::time::ClockId::ProcessCPUTime)
 }

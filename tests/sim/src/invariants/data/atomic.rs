@@ -1,8 +1,10 @@
-//! Atomic (ours): a transaction, an increment or a write with a time to live runs at most once, between its call and its
-//! answer. Its caller hears the outcome of that run, and "not applied" only if there is none, now or later.
+//! Atomicity (specific to kv): a transaction, an increment or a write with a TTL executes at most once, between its
+//! request and its response. The client receives the outcome of that execution, and only receives "not applied" if the
+//! command was not executed and never will be.
 //!
-//! The model runs each at one moment, with all its compares, reads and writes, and every replica must come to the model's
-//! outcome and state. Together that makes them strictly serializable.
+//! The model executes each command at a single point in time, with all its comparisons, reads and writes, and every
+//! replica must reach the model's outcome and state. Together, these properties make the commands strictly
+//! serializable.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +16,11 @@ use kv_core::{
 };
 use kv_judge::history::Moment;
 
-/// The name of the property.
+/// The name under which violations of atomicity are reported.
 pub const NAME: &str = "atomic";
 
-/// The calls of a run. No two have the same command.
+/// Checks that each command executes at most once and that its client receives the right outcome. Every tracked command
+/// in a run must be unique.
 #[derive(Debug, Default)]
 pub struct AtomicityChecker(BTreeMap<Vec<u8>, Call>);
 
@@ -26,12 +29,14 @@ struct Call {
     at: Moment,
     run_outcome: Option<CommandOutcome>,
     is_refused: bool,
-    /// The entry for which it was acknowledged early, and those in which it met a lock.
+    /// The log entry in which the write was acknowledged before it committed, if any. `blocked` lists the entries in
+    /// which a lock blocked the write.
     accepted: Option<(LogIndex, Term)>,
     blocked: Vec<(LogIndex, Term)>,
 }
 
-/// A command without its place in a session, which may change between its attempts.
+/// Encodes a command without its session stamp, which can change between retries. The result identifies the command
+/// across all attempts.
 fn identity_of(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     match &mut command {
@@ -43,7 +48,8 @@ fn identity_of(command: &Command) -> Vec<u8> {
 }
 
 impl AtomicityChecker {
-    /// A caller is about to send a command. False if one has sent the same before; then it must not.
+    /// Records that a client is about to send a command. Returns `false` if an identical command was sent before, in
+    /// which case the client must not send it.
     #[must_use]
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
         self.0
@@ -53,10 +59,11 @@ impl AtomicityChecker {
             == at
     }
 
-    /// A command was run. Returns the moment of its call, if it is one of these.
+    /// Records that a command was executed. Returns when the client invoked it, or `None` if the command is not
+    /// tracked.
     ///
     /// # Errors
-    /// If it has run before, or its caller was told that it never will.
+    /// Fails if the command was already executed, or its client was told that it never would be.
     pub fn ran(&mut self, command: &Command, outcome: CommandOutcome) -> Result<Option<Moment>, String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(None) };
         if call.run_outcome.is_some() || call.is_refused {
@@ -66,20 +73,20 @@ impl AtomicityChecker {
         Ok(Some(call.at))
     }
 
-    /// A write met a lock in the entry at this place.
+    /// Records that a lock blocked a write in the log entry with the given index and term.
     ///
     /// # Errors
-    /// If it was acknowledged early for that entry.
+    /// Fails if the write was already acknowledged as an async write in that entry.
     pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
         let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(()) };
         call.blocked.push(entry);
         if call.accepted == Some(entry) { Err(format!("{command:?} meets a lock, after {call:?}")) } else { Ok(()) }
     }
 
-    /// A caller has its result.
+    /// Checks the result that a client received for a command.
     ///
     /// # Errors
-    /// If that is not the outcome of the command's run.
+    /// Fails if the result doesn't match the outcome of the command's execution.
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.0.get_mut(&identity_of(command)).ok_or("an answer without a call")?;
 

@@ -1,8 +1,9 @@
-//! A backup is complete and atomic (ours): it has every write that was committed before it began, no write that never
-//! was, and no part of a transaction without the rest.
+//! Backups are complete and atomic (specific to kv): a backup contains every write that was committed before it
+//! started, no write that was never committed, and no partial transaction.
 //!
-//! A backup *has* a write if its key is there in that version or a later one. An absent key fits several versions. So
-//! the judge takes the earliest that fits, and moves on to later ones only as far as transactions force it.
+//! A backup *contains* a write if it has the key at that version or a later one. An absent key can match several
+//! versions. The checker therefore starts with the earliest matching version, and only advances to later ones when a
+//! transaction requires it.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +16,19 @@ use kv_judge::history::Moment;
 
 use crate::invariants::facts::versions::{Versions, count_before};
 
-/// The name of the first property.
+/// The name under which violations of backup completeness are reported.
 pub const COMPLETE: &str = "a backup has every write from before it";
-/// The name of the second.
+/// The name under which violations of backup atomicity are reported.
 pub const ATOMIC: &str = "a backup tears no transaction";
 
-/// The writes of all committed transactions.
+/// Checks that backups are complete and atomic, by tracking the writes of all committed transactions.
 #[derive(Debug, Default)]
 pub struct BackupChecker {
     transactions: Vec<Vec<(Key, Revision)>>,
 }
 
 impl BackupChecker {
-    /// A transaction has its outcome.
+    /// Records the writes of a transaction, if it committed.
     pub fn ran(&mut self, transaction: &Transaction, outcome: &Transacted) {
         if let Transacted::Committed { revisions, .. } = outcome {
             let keys = transaction.mutations.iter().map(|mutation| mutation.key.clone());
@@ -36,15 +37,15 @@ impl BackupChecker {
         }
     }
 
-    /// The last transaction has also made these changes in a topic.
+    /// Adds the keys written by a topic command to the most recently recorded transaction.
     pub fn also_wrote(&mut self, writes: &[(Key, Revision)]) {
         self.transactions.last_mut().into_iter().for_each(|last| last.extend_from_slice(writes));
     }
 
-    /// Judges the entries of a backup that began at a moment, by the true versions.
+    /// Checks the entries of a backup that started at `began` against the true version history of all keys.
     ///
     /// # Errors
-    /// The property that does not hold, and the evidence.
+    /// Returns the name of the violated property and a description of the evidence.
     pub fn judge(
         &self,
         versions: &Versions,
@@ -58,7 +59,7 @@ impl BackupChecker {
             }
         }
 
-        // The least number of a key's changes, from `least` on, that leave it as the backup has it.
+        // Finds the smallest number of a key's changes, at least `least`, after which the key matches the backup.
         let fit = |key: &Key, least: usize| {
             let all = versions.of(key);
             let found = backup.get(key).map(|entry: &Entry| (entry.revision, &entry.value));
@@ -74,8 +75,8 @@ impl BackupChecker {
             counts.insert(key, fit(key, count_before(all, began)).map_err(|what| (COMPLETE, what))?);
         }
 
-        // A backup with one write of a transaction must have all of them. Raising one key's count can bring in a part
-        // of another transaction, so the loop goes on until none is partial.
+        // A backup that contains one write of a transaction must contain all of them. Advancing one key can pull in
+        // part of another transaction, so repeat until no transaction is partial.
         let count_with = |(key, revision): &(Key, Revision)| {
             versions.of(key).partition_point(|version| version.change.revision <= *revision)
         };
@@ -102,7 +103,8 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
-    /// The property that a backup breaks, if these writes of [`two_keys`] are one transaction.
+    /// Returns the property that a backup of [`two_keys`] violates, if any, given that the writes in `together` form
+    /// one transaction.
     fn broken(began: u64, together: &[(&'static str, u64)], backup: &[(&'static str, u64)]) -> Option<&'static str> {
         let put = |&(key, revision): &(&'static str, u64)| event(EventKind::Put, key, revision);
         let judge =
