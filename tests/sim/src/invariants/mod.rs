@@ -1,42 +1,43 @@
-//! The invariants: properties that must hold in every simulated run. Each has a file of its own, with a check and with
-//! tests in which the check must refuse wrong facts or histories.
+//! The invariants that must hold in every simulated run. Each has its own file, with a checker and tests that the
+//! checker rejects incorrect facts or histories. The source "kv" means that the property is specific to kv.
 //!
-//! | Property | Where it is from | File | Judged |
+//! | Property | Source | File | Checked on |
 //! |---|---|---|---|
-//! | At most one leader per term and shard | Raft 5.2 | [`raft::election_safety`] | each fact |
-//! | Logs that agree at an entry agree before it | Raft 5.3 | [`raft::log_matching`] | each fact |
-//! | A leader holds all entries that were committed before | Raft 5.4.3 | [`raft::leader_completeness`] | each fact |
-//! | Replicas apply the same, with the same outcome | Raft 5.4.3 | [`raft::state_machine_safety`] | each fact |
-//! | Term, commit and applied never go back | Raft 5.1 | [`raft::monotonic`] | each fact |
-//! | Promises that a replica has sent survive a crash | Raft fig. 2 (persistent state) | [`raft::kept_promises`] | each fact |
-//! | Nothing counts before it is synced | Raft fig. 2; thesis 10.2.1 | [`raft::synced`] | each fact |
-//! | One shard owns an arc at an epoch | ours | [`shards::one_owner`] | each fact |
-//! | A write takes effect once | Raft thesis 6.3 | [`requests::exactly_once`] | each fact, and the history |
-//! | Only a suffix of async writes is lost, within a bound | ours | [`requests::async_suffix`] | each fact |
-//! | Outcomes and states are those of a model | ours | [`model`] | each fact |
-//! | A state that differs is found, and does not spread | ours | [`raft::same_state_at_mark`] | each fact |
-//! | `wait_durable` tells the truth | ours | [`requests::durable_truth`] | each fact, and the history |
-//! | A read returns an applied entry, which stays | ours | [`requests::nothing_read_vanishes`] | each fact, and the history |
-//! | A read is no older than it says, and no older than was asked for | ours | [`requests::bounded_age`] | each fact |
-//! | Acknowledged writes are there in the end | ours | [`requests::acknowledged_present`] | the history |
-//! | Revisions grow in real time | ours | [`revisions`] | the history |
-//! | One order explains each key's answers | Herlihy and Wing 1990 | [`linearizability`] | the history |
-//! | A scan gives each key that was there all the time, once, in order | ours | [`data::scan`] | each scan |
-//! | A watch tells each change once, in order, or says that it can't | ours | [`data::watch`] | each event, and in quiet |
-//! | A transaction runs once, within its call, and its caller hears that outcome | ours | [`data::atomic`] | each answer |
-//! | No key goes early | ours | [`data::expiry`] | each expiry |
-//! | A backup has every write from before it, and tears no transaction | ours | [`data::backup`] | each backup |
-//! | A snapshot or a backup has the model's state at its cut | ours | [`data::snapshot`] | each read, and each backup |
-//! | A cut is one moment among all calls | ours | [`data::moment`] | each cut, and again at the end |
-//! | A topic stores each message once, and delivers it to each group | ours | [`data::topics`] | each command and backup, and in quiet |
-//! | No checkpoint file has format 2 below level 4 | ours | [`shards::format_follows_level`] | each start, and each second |
-//! | Plans for replicas are carried out | ours | [`shards::moves_end`] | in quiet |
-//! | No learner, joint group, or part of a removed replica remains | ours | [`shards::nothing_left_over`] | in quiet |
-//! | The map's rows are what the groups have | ours | [`shards::map_is_state`] | in quiet |
+//! | Each shard has at most one leader per term | Raft 5.2 | [`raft::election_safety`] | each fact |
+//! | Logs that match at an entry match before it | Raft 5.3 | [`raft::log_matching`] | each fact |
+//! | A leader has all previously committed entries | Raft 5.4.3 | [`raft::leader_completeness`] | each fact |
+//! | Replicas apply the same entries, with the same outcomes | Raft 5.4.3 | [`raft::state_machine_safety`] | each fact |
+//! | Term, commit index and applied index never decrease | Raft 5.1 | [`raft::monotonic`] | each fact |
+//! | Sent votes and acknowledgements survive a crash | Raft fig. 2 (persistent state) | [`raft::kept_promises`] | each fact |
+//! | Nothing is acknowledged or committed before it is synced | Raft fig. 2; thesis 10.2.1 | [`raft::synced`] | each fact |
+//! | Each arc has one owning shard per epoch | kv | [`shards::one_owner`] | each fact |
+//! | A write takes effect only once | Raft thesis 6.3 | [`requests::exactly_once`] | each fact, and the history |
+//! | Only a bounded suffix of async writes can be lost | kv | [`requests::async_suffix`] | each fact |
+//! | Outcomes and states match a reference model | kv | [`model`] | each fact |
+//! | A divergent state is detected and does not spread | kv | [`raft::same_state_at_mark`] | each fact |
+//! | `wait_durable` results are correct | kv | [`requests::durable_truth`] | each fact, and the history |
+//! | A read returns an applied entry, which is never lost | kv | [`requests::nothing_read_vanishes`] | each fact, and the history |
+//! | A read is no staler than reported or requested | kv | [`requests::bounded_age`] | each fact |
+//! | Acknowledged writes are present at the end of the run | kv | [`requests::acknowledged_present`] | the history |
+//! | Revisions increase in real-time order | kv | [`revisions`] | the history |
+//! | Each key's operations are linearizable | Herlihy and Wing 1990 | [`linearizability`] | the history |
+//! | A scan returns each key that existed throughout, once and in order | kv | [`data::scan`] | each scan |
+//! | A watch delivers each change once and in order, or reports lost history | kv | [`data::watch`] | each event, and after faults stop |
+//! | A transaction executes once, during its request, and the client gets that outcome | kv | [`data::atomic`] | each response |
+//! | No key expires early | kv | [`data::expiry`] | each expiry |
+//! | A backup has every earlier write and no partial transaction | kv | [`data::backup`] | each backup |
+//! | A snapshot or backup matches the model's state at its cut | kv | [`data::snapshot`] | each read, and each backup |
+//! | A cut is a single point in the real-time order of requests | kv | [`data::moment`] | each cut, and again at the end |
+//! | A topic stores each message once and delivers it to each group | kv | [`data::topics`] | each command and backup, and after faults stop |
+//! | No checkpoint file uses format 2 below level 4 | kv | [`shards::format_follows_level`] | each start, and each second |
+//! | Planned replica moves complete | kv | [`shards::moves_end`] | after faults stop |
+//! | No learner, joint configuration or data of a removed replica is left over | kv | [`shards::nothing_left_over`] | after faults stop |
+//! | The shard map matches the state of the Raft groups | kv | [`shards::map_is_state`] | after faults stop |
 //!
-//! [`Checkers`] checks them all but for the last twelve. The simulator's clients call eight of them. It looks at the disks for
-//! the formats, and judges the other three once faults have ended. A check does not trust any node and keeps its own
-//! records. Each costs a map lookup or two per fact, so that the checks do not slow a simulation down.
+//! [`Checkers`] checks all of these except the last twelve. Of those, eight are called by the simulator's clients. The
+//! simulator checks file formats by inspecting the disks, and checks the remaining three after faults stop. Checkers
+//! don't trust any node, and keep their own records. Each costs only one or two map lookups per fact, so they don't
+//! slow down the simulation.
 
 pub mod data;
 pub mod facts;
@@ -61,7 +62,8 @@ use self::{
     shards::one_owner,
 };
 
-/// All properties that are checked during a run, and with [`Checkers::finish`] also those of the history.
+/// The set of invariant checkers that process facts during a simulation run. [`Checkers::finish`] also checks the
+/// client history at the end.
 #[derive(Debug)]
 pub struct Checkers {
     election_safety: election_safety::ElectionSafety,
@@ -79,12 +81,12 @@ pub struct Checkers {
     bounded_age: bounded_age::BoundedAge,
     same_state_at_mark: same_state_at_mark::SameStateAtMark,
     model: model::Model,
-    /// Only the model judges: entries that were committed have been lost.
+    /// Whether committed entries were lost, in which case only the model is still checked.
     is_after_loss: bool,
 }
 
 impl Checkers {
-    /// The checks for a cluster that is founded with this layout.
+    /// Creates the checkers for a cluster that is bootstrapped with the given shard map.
     #[must_use]
     pub fn new(bounds: Bounds, layout: &ShardMap) -> Self {
         Self {
@@ -107,27 +109,28 @@ impl Checkers {
         }
     }
 
-    /// From now on only this model judges. The cluster has lost committed entries, and goes on without them.
+    /// Replaces the model and disables all other per-fact checkers. This is for a cluster that lost committed entries
+    /// and continues without them.
     pub fn judge_after_loss(&mut self, model: model::Model) {
         self.model = model;
         self.is_after_loss = true;
     }
 
-    /// The model of the state.
+    /// Returns the reference model of the shards' state machines.
     #[must_use]
     pub fn model(&self) -> &model::Model {
         &self.model
     }
 
-    /// Takes the effects of the commands that were committed since the last call.
+    /// Removes and returns the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, model::Effect)> {
         self.model.take_effects()
     }
 
-    /// Checks a fact, at the time when it happens.
+    /// Checks a fact against all invariants, at the time it happens.
     ///
     /// # Errors
-    /// The first property that does not hold. After an error, further results mean nothing.
+    /// Returns the first violated property. After an error, the results of later calls are meaningless.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         if self.is_after_loss {
             return self.model.check(at, fact);
@@ -149,11 +152,11 @@ impl Checkers {
         self.model.check(at, fact)
     }
 
-    /// Checks the whole run at its end. The operations from the event `final_reads_from` on must include a linearizable
-    /// get of every key that was written; `shard_of` returns the shard of a key.
+    /// Checks the client history at the end of the run. The operations from event `final_reads_from` onwards must
+    /// include a linearizable get of every key that was written. `shard_of` maps a key to its shard.
     ///
     /// # Errors
-    /// The first property that does not hold.
+    /// Returns the first violated property.
     pub fn finish(
         &self,
         history: &History,

@@ -1,8 +1,10 @@
-//! Atomic, over shards (ours): a transaction commits at most once, and at that moment all its requirements and reads hold and
-//! all its writes take effect. Its caller hears that outcome, and "not done" only if it never commits.
+//! Cross-shard atomicity (specific to kv): a transaction commits at most once. At its commit point, all its
+//! preconditions and reads hold and all its writes take effect. The client receives that outcome, and only receives
+//! "not done" if the transaction never commits.
 //!
-//! The judge keeps the *true* versions of all keys: a transaction changes them when its primary shard commits, however much later its
-//! locks are finished. It takes the writes from the call, and from no lock. Reads and scans are judged by these versions.
+//! The checker maintains the *true* version history of all keys, in which a transaction's writes take effect when its
+//! primary shard commits, no matter how much later its locks are released. It takes those writes from the client's
+//! request, never from the locks. Reads and scans are checked against this history.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +23,11 @@ use kv_judge::history::Moment;
 
 use crate::invariants::facts::versions::{Version, Versions, count_before};
 
-/// The transactions over shards of a run, and the true versions of all keys.
+/// Checks that cross-shard transactions are atomic, and maintains the true version history of all keys.
 #[derive(Debug, Default)]
 pub struct CrossShardChecker {
     calls: BTreeMap<Vec<u8>, Call>,
-    /// The changes that are committed and not finished.
+    /// The writes of committed transactions whose locks were not released yet.
     unfinished: BTreeMap<LockId, Event>,
     versions: Versions,
 }
@@ -38,7 +40,8 @@ struct Call {
     is_refused: bool,
 }
 
-/// A transaction without its place in a session, and without the values that its primary shard may not see.
+/// Encodes a transaction without its session stamp and without its put values, which the primary shard may not receive.
+/// The result identifies the transaction.
 fn identity_of(transaction: &Transaction) -> Vec<u8> {
     let mut bare = Transaction { session: None, ..transaction.clone() };
     bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
@@ -49,7 +52,7 @@ fn revision_of(version: Option<&Version>) -> Revision {
     version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
 }
 
-/// The value of a counter after an increment.
+/// Returns a counter's value after adding `by` to the given version. An absent key counts as 0.
 fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
     let text = version.filter(|version| version.exists()).map_or(&b"0"[..], |version| version.change.value.as_bytes());
     let number: i64 = String::from_utf8_lossy(text).parse().map_err(|_| Refusal::NoNumber)?;
@@ -57,23 +60,25 @@ fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
 }
 
 impl CrossShardChecker {
-    /// The true versions.
+    /// Returns the true version history of all keys, in which a cross-shard transaction's writes take effect at its
+    /// commit point.
     #[must_use]
     pub fn versions(&self) -> &Versions {
         &self.versions
     }
 
-    /// A caller is about to send a transaction. False if one has sent a like one before; then it must not.
+    /// Records that a client is about to send a transaction. Returns `false` if an indistinguishable transaction was
+    /// sent before, in which case the client must not send it.
     #[must_use]
     pub fn called(&mut self, transaction: &Transaction, at: Moment) -> bool {
         let call = Call { at, transaction: transaction.clone(), committed: None, is_refused: false };
         self.calls.entry(identity_of(transaction)).or_insert(call).at == at
     }
 
-    /// A key has changed without a lock.
+    /// Records a change to a key that was not made through a transaction lock.
     ///
     /// # Errors
-    /// If the change of a transaction is still owed to it.
+    /// Fails if a committed transaction's write to the key is still pending.
     pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
         if let Some(owed) = self.unfinished.values().find(|owed| owed.key == change.key) {
             return Err(format!("{change:?} comes before {owed:?}, which is committed"));
@@ -82,10 +87,11 @@ impl CrossShardChecker {
         Ok(())
     }
 
-    /// A primary shard commits. Returns the moment of the call, and its transaction.
+    /// Records that a transaction's primary shard committed it. Returns when the client invoked the transaction, and
+    /// the transaction as the client sent it.
     ///
     /// # Errors
-    /// If the transaction must not commit, or its requirements or reads are not true now.
+    /// Fails if the transaction must not commit, or if its preconditions or reads don't hold at the commit point.
     pub fn committed(
         &mut self,
         at: Moment,
@@ -116,7 +122,7 @@ impl CrossShardChecker {
             return Err(format!("{transaction:?} commits with {outcome:?}, while the keys are {now:?}"));
         }
 
-        // The locked keys change at this commit point, although their shards write them only later.
+        // The locked keys logically change at this commit point, even though their shards only write them later.
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
             let put = match transaction.increments.iter().find(|(key, _)| *key == lock.key) {
@@ -138,26 +144,26 @@ impl CrossShardChecker {
         Ok((call.at, &call.transaction))
     }
 
-    /// A lock is freed.
+    /// Checks the release of a transaction lock, along with the change that the release made, if any.
     ///
     /// # Errors
-    /// If its change is not the one that was committed.
+    /// Fails if the change differs from what the transaction committed.
     pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
         let owed = self.unfinished.remove(&lock);
         let made = change.map(|change| Event { place: change.revision, ..change.clone() });
         if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
     }
 
-    /// A change that is committed and not finished.
+    /// Returns any committed transaction write whose lock was not released yet, or `None` if there are none.
     #[must_use]
     pub fn unfinished_change(&self) -> Option<&Event> {
         self.unfinished.values().next()
     }
 
-    /// A caller has its result.
+    /// Checks the result that a client received for a transaction.
     ///
     /// # Errors
-    /// If that is not the transaction's outcome.
+    /// Fails if the result doesn't match the transaction's outcome.
     pub fn answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.calls.get_mut(&identity_of(transaction)).ok_or("an answer without a call")?;
         let told = match result {
@@ -179,7 +185,7 @@ impl CrossShardChecker {
                         .any(|count| sum_of(all[..count].last(), *by) == Err(*refusal))
                 })
             }
-            // The judge of topics has seen the reason.
+            // The topic checker already verified the reason for the rejection.
             (Transacted::Refused(_), None) => transaction.topic.is_some(),
             (Transacted::Aborted, None) => true,
             (Transacted::Unmet { requirement, current }, None) => {
@@ -204,7 +210,9 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event};
 
-    /// `b` is at revision 1. A transaction that requires this and writes it was called, and has locked it at revision 2.
+    /// Sets up a checker in which key `b` is at revision 1. A transaction that requires this revision and writes `b`
+    /// was invoked, and has locked `b` at revision 2. Also returns the transaction's `Decide` step and its outcome on
+    /// commit.
     fn called() -> (CrossShardChecker, Decide, Transacted) {
         let put = event(EventKind::Put, "b", 2);
         let transaction = Transaction {

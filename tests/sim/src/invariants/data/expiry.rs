@@ -1,5 +1,6 @@
-//! No key goes early (ours): between the call that gives a key its time to live and the key's expiry, at least that time
-//! passes on the fastest clock of the run. A clock that jumps forward may add one step of a node's steady clock.
+//! No key expires early (specific to kv): between the request that sets a key's TTL and the key's expiry, at least the
+//! TTL elapses on the fastest clock in the run. Each forward clock jump can add one maximum step of a node's steady
+//! clock, which limits the effect of jumps.
 
 use std::collections::BTreeMap;
 
@@ -8,40 +9,42 @@ use kv_core::{
     types::{Key, Ttl},
 };
 
-/// The name of the property.
+/// The name under which early key expiries are reported.
 pub const NAME: &str = "no key goes early";
 
-/// The times to live of all keys.
+/// Checks that no key expires before its TTL has elapsed.
 #[derive(Debug, Default)]
 pub struct ExpiryChecker {
-    /// For each key: the simulated time of the last call that gave it one.
+    /// For each key, the simulated time of the last request that set its TTL, and that TTL.
     ttls: BTreeMap<Key, (u64, Ttl)>,
-    /// The simulated times at which a clock has jumped forward.
+    /// The simulated times at which any node's clock jumped forward, in microseconds.
     jumps: Vec<u64>,
 }
 
 impl ExpiryChecker {
-    /// A command that was called at this time has given a key a time to live.
+    /// Records that a command invoked at `called_micros` set a key's TTL.
     pub fn record_ttl(&mut self, key: Key, ttl: Ttl, called_micros: u64) {
         self.ttls.insert(key, (called_micros, ttl));
     }
 
-    /// A clock jumps forward.
+    /// Records that a node's clock jumped forward at the given simulated time.
     pub fn record_clock_jump(&mut self, micros: u64) {
         self.jumps.push(micros);
     }
 
-    /// The most microseconds that a shard's clock can count between two simulated times.
+    /// Returns the maximum number of microseconds by which a shard's clock can advance between the simulated times
+    /// `since` and `micros`, allowing for clock rate and jumps.
     #[must_use]
     pub fn elapsed_micros_max(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
         let jumps = self.jumps.iter().filter(|jump| **jump >= since).count() as u64;
         ((micros - since) * rate_ppm).div_ceil(1_000_000) + jumps * STEADY_STEP_MICROS_MAX
     }
 
-    /// A key has expired. No clock runs faster than `rate_ppm` millionths of true time.
+    /// Checks the expiry of a key at simulated time `micros`. `rate_ppm` is the rate of the fastest clock, in
+    /// millionths of true time.
     ///
     /// # Errors
-    /// If that is too early.
+    /// Fails if the key had no TTL or expired too early.
     pub fn expired(&self, key: &Key, micros: u64, rate_ppm: u64) -> Result<(), String> {
         let (called, ttl) = self.ttls.get(key).ok_or_else(|| format!("{key:?} has expired without a time to live"))?;
         let passed = self.elapsed_micros_max(*called, micros, rate_ppm);

@@ -1,6 +1,6 @@
-//! Expiry is late by a bounded time (ours): whatever clients do, a key goes soon after its deadline.
+//! Expiry delay is bounded (specific to kv): no matter what clients do, a key expires soon after its deadline.
 //!
-//! A shard without a majority has no time, so only runs that always keep one are judged.
+//! A shard's clock stops while it has no quorum, so this is only checked in runs that always keep a quorum.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +8,23 @@ use kv_core::types::{Key, LogTime};
 
 use crate::invariants::model::Deadline;
 
-/// The name of the property.
+/// The name under which late key expiries are reported.
 pub const NAME: &str = "expiry is late by a bounded time";
-/// The bound in a run without faults.
+/// Maximum delay between a key's deadline and its expiry in a run without faults, in microseconds.
 pub const LATE_MICROS_MAX: u64 = 2_000_000;
 
-/// The simulated time at which each deadline is due.
+/// Checks that keys expire soon after their deadlines, by tracking the simulated time at which each deadline is due.
 #[derive(Debug, Default)]
 pub struct LatenessChecker {
     due_micros: BTreeMap<(LogTime, Key), u64>,
 }
 
 impl LatenessChecker {
-    /// Takes all present deadlines. The first look at a deadline decides when it is due, so a shard whose clock stands
-    /// still has no excuse.
+    /// Checks all pending deadlines at simulated time `micros`. A deadline's due time is fixed when it is first
+    /// observed, so a stalled shard clock doesn't excuse a late expiry.
     ///
     /// # Errors
-    /// If one is too late.
+    /// Fails if a deadline is overdue by more than `late_micros_max`.
     pub fn check(&mut self, micros: u64, deadlines: &[Deadline<'_>], late_micros_max: u64) -> Result<(), String> {
         let known = std::mem::take(&mut self.due_micros);
         for deadline in deadlines {

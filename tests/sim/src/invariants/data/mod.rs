@@ -1,4 +1,4 @@
-//! Judges the promises of scans, watches, expiry, transactions, topics and backups.
+//! Checkers for the guarantees of scans, watches, expiry, transactions, topics and backups.
 
 pub mod atomic;
 pub mod backup;

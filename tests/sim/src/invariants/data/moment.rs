@@ -1,36 +1,40 @@
-//! A cut is one moment (ours): a snapshot, or a backup from level 5 on, has a place in the real-time order of all calls.
+//! A cut is a single point in time (specific to kv): a snapshot, or a backup at level 5 or later, has a position in the
+//! real-time order of all requests.
 //!
-//! The moment must follow these events:
+//! That point must come after:
 //!
-//! - the call that asks for the cut;
-//! - the proposal of each entry that the cut contains;
-//! - the arrival of each linearizable read, and the moment of each other cut, that lacks such an entry.
+//! - the request for the cut;
+//! - the proposal of each log entry that the cut contains;
+//! - the arrival of each linearizable read that misses such an entry, and the point of each other cut that misses one.
 //!
-//! It must precede the cut's answer, and the time at which any later entry becomes *visible*: a replica applies that
-//! entry, or a leader acknowledges an async write in it. Nobody can react to an entry before, so such a cut also has the
-//! cause of each of its writes.
+//! It must come before the response to the cut request, and before any later entry becomes *visible*. An entry becomes
+//! visible when a replica applies it or a leader acknowledges an async write in it. Nothing can react to an entry
+//! before then, so such a cut is also causally consistent.
 //!
-//! The judge compares log indexes, whatever keys the calls have. So it finds a wrong order long before a history would.
+//! The checker compares log indexes regardless of which keys the requests touch, so it detects an ordering violation
+//! much sooner than a check of the client history would.
 
 use std::collections::BTreeMap;
 
 use kv_core::types::{LogIndex, ShardId, Term};
 
-/// The name of the property.
+/// The name under which violations of the real-time order of cuts are reported.
 pub const NAME: &str = "a cut is one moment";
 
-/// A cut, as its caller has seen it. All times here are simulated microseconds.
+/// A snapshot's or backup's cut (one log position per shard), as observed by the client that requested it. Times are in
+/// simulated microseconds.
 #[derive(Clone, Debug)]
 pub struct ObservedCut {
-    /// The time of the call.
+    /// When the client requested the cut, in simulated microseconds.
     pub called: u64,
-    /// The time of the answer.
+    /// When the client received the response, in simulated microseconds.
     pub answered: u64,
-    /// The last entry that it contains of each shard.
+    /// For each shard, the index of the last log entry that the cut contains.
     pub indexes: Vec<(ShardId, LogIndex)>,
 }
 
-/// The times of all entries, reads and cuts.
+/// Checks that each snapshot or backup corresponds to a single point in real time, by tracking the times of all log
+/// entries, reads and cuts.
 #[derive(Debug, Default)]
 pub struct CutOrderChecker {
     shards: BTreeMap<ShardId, ShardTimeline>,
@@ -39,28 +43,28 @@ pub struct CutOrderChecker {
 
 #[derive(Debug, Default)]
 struct ShardTimeline {
-    /// When the log of each term's leader first ended at an index.
+    /// For each term and index, the time at which that term's leader first had the index as its last log index.
     proposed: BTreeMap<(Term, LogIndex), u64>,
-    /// When an async write in an entry was first acknowledged. The entry may yet be lost.
+    /// For each log entry, the time at which an async write in it was first acknowledged. The entry can still be lost.
     accepted: BTreeMap<(Term, LogIndex), u64>,
-    /// The term of each committed entry, and when that entry or a later one became visible.
+    /// For each committed log entry, its term and the earliest time at which it or a later entry became visible.
     visible: BTreeMap<LogIndex, (Term, u64)>,
-    /// The last arrival of a read that got the state at an index.
+    /// For each log index, the latest arrival time of a read that observed the state at that index.
     read: BTreeMap<LogIndex, u64>,
 }
 
 impl CutOrderChecker {
-    /// A leader's log ends at this index.
+    /// Records that the last index in a leader's log is now `index`.
     pub fn proposed(&mut self, shard: ShardId, term: Term, index: LogIndex, now: u64) {
         self.shards.entry(shard).or_default().proposed.entry((term, index)).or_insert(now);
     }
 
-    /// A leader acknowledges an async write in this entry.
+    /// Records that a leader acknowledged an async write in the given log entry.
     pub fn accepted(&mut self, shard: ShardId, term: Term, index: LogIndex, now: u64) {
         self.shards.entry(shard).or_default().accepted.entry((term, index)).or_insert(now);
     }
 
-    /// The first replica applies this entry.
+    /// Records that the given log entry was applied for the first time on any replica.
     pub fn applied(&mut self, shard: ShardId, term: Term, index: LogIndex, now: u64) {
         let times = self.shards.entry(shard).or_default();
         let since = times.accepted.remove(&(term, index)).unwrap_or(now);
@@ -70,16 +74,16 @@ impl CutOrderChecker {
         times.visible.insert(index, (term, since));
     }
 
-    /// A linearizable read has seen no entry after this index.
+    /// Records that a linearizable read that arrived at time `arrived` observed no log entry after `index`.
     pub fn read(&mut self, shard: ShardId, index: LogIndex, arrived: u64) {
         let last = self.shards.entry(shard).or_default().read.entry(index).or_default();
         *last = arrived.max(*last);
     }
 
-    /// Judges a cut that was just answered.
+    /// Checks and records a snapshot or backup cut whose response just arrived.
     ///
     /// # Errors
-    /// If no moment fits.
+    /// Fails if no point in time is consistent with the cut.
     pub fn cut(&mut self, cut: ObservedCut) -> Result<(), String> {
         let earliest = self.earliest_moment(&cut)?;
         for (shard, index) in &cut.indexes {
@@ -89,10 +93,11 @@ impl CutOrderChecker {
         Ok(())
     }
 
-    /// Judges all cuts again, with the reads and async writes that have ended after them.
+    /// Rechecks all cuts at the end of the run, taking into account the reads and async writes that completed after
+    /// them.
     ///
     /// # Errors
-    /// If no moment fits one of them.
+    /// Fails if there is a cut that no point in time is consistent with.
     pub fn finish(&self) -> Result<(), String> {
         self.cuts.iter().try_for_each(|cut| self.earliest_moment(cut).map(drop))
     }
@@ -130,7 +135,8 @@ mod tests {
     const SLOW: ShardId = ShardId(2);
     const TERM: Term = Term(2);
 
-    /// Entry 2 of the fast shard is proposed at 20 and applied at 30. That of the slow shard is applied at 60.
+    /// Returns a checker that has recorded entry 2 in two shards. In the fast shard, it is proposed at time 20 and
+    /// applied at 30. In the slow shard, it is proposed at `slow_proposed` and applied at 60.
     fn two_writes(slow_proposed: u64) -> CutOrderChecker {
         let mut moments = CutOrderChecker::default();
         for (shard, proposed, applied) in [(FAST, 20, 30), (SLOW, slow_proposed, 60)] {

@@ -1,5 +1,6 @@
-//! Scans (ours): a key that was there all the time comes exactly once, in byte order. Each entry was current at some moment of
-//! the scan. There is no one moment for all entries, and a stale scan promises only entries that once were current.
+//! Scan guarantees (specific to kv): a key that exists throughout a scan is returned exactly once, in byte order. Each
+//! returned entry was current at some point during the scan, but the entries need not come from a single point in time.
+//! A stale scan only guarantees that each entry was current at some time.
 
 use kv_core::{
     range::{KeyRange, successor},
@@ -9,28 +10,28 @@ use kv_judge::history::Moment;
 
 use crate::invariants::facts::versions::{Versions, count_before};
 
-/// The name of the property.
+/// The name under which violations of the scan guarantees are reported.
 pub const NAME: &str = "scan";
 
-/// A scan that has just ended, or failed.
+/// A completed or failed scan, as observed by a client.
 #[derive(Clone, Debug)]
 pub struct ObservedScan {
-    /// Its arguments.
+    /// The scan's parameters, such as its key range and direction.
     pub scan: Scan,
-    /// Most entries.
+    /// Maximum number of entries that the client requested, if limited.
     pub limit: Option<u64>,
-    /// The moment of its call; `None` if its entries may be of any age.
+    /// When the scan was invoked, or `None` if it may return arbitrarily stale entries.
     pub began: Option<Moment>,
-    /// The entries that it gave.
+    /// The entries that the scan returned.
     pub found: Vec<Found>,
-    /// Whether it said that no more follow.
+    /// Whether the scan reported that there are no more entries.
     pub is_complete: bool,
 }
 
-/// Checks a scan against all changes so far.
+/// Checks a scan's results against the version history of all keys.
 ///
 /// # Errors
-/// If an entry is wrong, out of order or missing.
+/// Fails if an entry is wrong, out of order or missing.
 pub fn check(scanned: &ObservedScan, versions: &Versions) -> Result<(), String> {
     let ObservedScan { scan, limit, began, found, is_complete } = scanned;
     let keys = || found.iter().map(|found| &found.key).collect::<Vec<_>>();
@@ -42,7 +43,7 @@ pub fn check(scanned: &ObservedScan, versions: &Versions) -> Result<(), String> 
         return Err(format!("{scan:?} gave {} entries, with a limit of {limit:?}", found.len()));
     }
 
-    // A scan is no snapshot: each entry may be any version that was current since the scan began.
+    // A scan is not a snapshot: each entry can be any version that was current at some point since the scan started.
     for Found { key, entry, .. } in found {
         let all = versions.of(key);
         let current = &all[began.map_or(0, |began| count_before(all, began).saturating_sub(1))..];
@@ -54,7 +55,7 @@ pub fn check(scanned: &ObservedScan, versions: &Versions) -> Result<(), String> 
         }
     }
 
-    // Only a key that existed during the whole scan must appear, and only in the range that the scan has passed.
+    // A key only has to appear if it existed throughout the scan and lies in the range that the scan covered.
     let has_reached_the_end = *is_complete && *limit != Some(found.len() as u64);
     let passed = match found.last().map(|last| last.key.as_bytes()) {
         _ if has_reached_the_end => KeyRange::default(),

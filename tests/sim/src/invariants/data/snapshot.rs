@@ -1,8 +1,10 @@
-//! The contents of a cut (ours): a snapshot or a backup has exactly the model's entries at its indexes, and the writes of
-//! the locks that are on a commit list there. They never change, and neither do the times to live.
+//! The contents of a cut (specific to kv): a snapshot or backup contains exactly the model's entries at the cut's log
+//! indexes, plus the pending writes of locks that are on a commit list at those indexes. These contents never change,
+//! and neither do their TTLs.
 //!
-//! The table of one hash tag names only one shard, so the fate of its locks may be unknown here. A snapshot without a cut
-//! must have no such lock. After a cut, the judge skips the reads of the locked keys.
+//! A snapshot of a single hash tag covers only one shard, so the checker may not know whether that shard's locks
+//! commit. A snapshot taken without a cut must have no such in-doubt lock. If a cut was taken, the checker skips reads
+//! of the locked keys.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +19,27 @@ use kv_core::{
 
 use crate::invariants::model::EarlierState;
 
-/// The name of the property.
+/// The name under which snapshots and backups with wrong contents are reported.
 pub const NAME: &str = "a cut has the model's state";
 
-/// The entries that a cut must have.
+/// The entries that a snapshot or backup must contain, according to the model.
 #[derive(Debug, Default)]
 pub struct ExpectedContents {
-    /// Each with the longest time that it may have to live, in milliseconds.
+    /// The expected entry of each key, with an upper bound on its remaining TTL in milliseconds if it has one.
     entries: BTreeMap<Key, (Entry, Option<u64>)>,
-    /// The keys with locks whose primary shards are not among the states.
+    /// The locked keys whose transaction outcome is unknown, because the cut doesn't include the transaction's primary
+    /// shard.
     pub in_doubt: Vec<Key>,
-    /// The times to live that pages have told.
+    /// The TTL that a scan page first reported for each key, in milliseconds. Later pages must report the same TTL.
     reported_ttls: BTreeMap<Key, Option<u64>>,
 }
 
 impl ExpectedContents {
-    /// The keys of a range in the states of a cut, which are ascending by arc.
+    /// Computes the expected contents of a key range from the shard states at a cut. `states` must be sorted by their
+    /// arcs on the hash ring.
     ///
     /// # Errors
-    /// If the states don't cover the range.
+    /// Fails if the states' arcs don't cover the range contiguously.
     pub fn of(states: &[EarlierState], range: &KeyRange) -> Result<Self, String> {
         let owner = |position| states.iter().find(|state| state.arc.contains(position));
         let has_ends = owner(range.arc().first).and(owner(range.arc().last)).is_some();
@@ -75,21 +79,21 @@ impl ExpectedContents {
         Ok(Self { entries, in_doubt, ..Self::default() })
     }
 
-    /// Its keys.
+    /// Returns the keys that the snapshot or backup must contain, in order.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &Key> {
         self.entries.keys()
     }
 
-    /// A key's entry, and whether it has a time to live.
+    /// Returns a key's expected entry and whether it has a TTL, or `None` if the key must be absent.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<(&Entry, bool)> {
         self.entries.get(key).map(|(entry, ttl_millis)| (entry, ttl_millis.is_some()))
     }
 
-    /// Judges the answer to a get.
+    /// Checks the result of a get against the expected contents. Keys that are in doubt are not checked.
     ///
     /// # Errors
-    /// If the model has another entry.
+    /// Fails if the result differs from the model's entry.
     pub fn check_get(&self, key: &Key, found: Option<&Entry>) -> Result<(), String> {
         let right = self.entries.get(key).map(|(entry, _)| entry);
         if found == right || self.in_doubt.contains(key) {
@@ -99,18 +103,18 @@ impl ExpectedContents {
         }
     }
 
-    /// Judges all entries of a backup.
+    /// Checks the complete contents of a backup against the expected contents.
     ///
     /// # Errors
-    /// If the model has others.
+    /// Fails if an entry is missing, unexpected or different from the model's.
     pub fn check_all(&self, found: &BTreeMap<Key, Entry>) -> Result<(), String> {
         self.keys().chain(found.keys()).try_for_each(|key| self.check_get(key, found.get(key)))
     }
 
-    /// Judges a page of entries or of totals.
+    /// Checks one page of a scan against the expected contents. The page holds either entries or aggregated totals.
     ///
     /// # Errors
-    /// If the model has other entries among the keys that the page has passed.
+    /// Fails if the page differs from the model's entries in the key range that the page covers.
     pub fn check_page(&mut self, request: &PageRequest, page: &Page) -> Result<(), String> {
         let passed = request.scan.range.clone().and(match page.next.clone() {
             Some(from) if request.scan.reverse => KeyRange { from, to: None },
@@ -143,7 +147,8 @@ impl ExpectedContents {
                 return Err(format!("a page has {key:?} as {entry:?}, and the model as {right:?}"));
             }
 
-            // The leader's clock is ahead of the time in its log, so the model knows only a bound.
+            // The leader's clock is ahead of the time recorded in its log, so the model only knows an upper bound for
+            // the TTL.
             let first = *self.reported_ttls.entry(key.clone()).or_insert(*ttl_millis);
             if ttl_millis.is_some() != ttl_millis_max.is_some() || ttl_millis > ttl_millis_max || *ttl_millis != first {
                 return Err(format!("{key:?} lives {ttl_millis:?} ms, at first {first:?}, at most {ttl_millis_max:?}"));
@@ -169,7 +174,7 @@ mod tests {
         Found { key: Key::new("a").unwrap(), entry, ttl_millis }
     }
 
-    /// One key of revision 1, with 5 ms to live.
+    /// Returns a shard state with a single key at revision 1 that expires in 5 ms.
     fn state(arc: Arc) -> EarlierState {
         let Found { key, entry, .. } = found(1, None);
         let entries = [(key, StoredEntry { entry, deadline: Some(LogTime(5_000)) })].into();

@@ -1,5 +1,6 @@
-//! The differences of two backups (ours): an undo finds exactly the keys whose value differs between the model's states
-//! at the two cuts, or which have a time to live in only one. It finds each once, with both of its entries.
+//! Differences between two backups (specific to kv): an undo finds exactly the keys whose values differ between the
+//! model's states at the two backup cuts, or that have a TTL in only one of them. It reports each such key once, with
+//! both of its entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,16 @@ use kv_core::{
 
 use super::snapshot::ExpectedContents;
 
-/// The name of the property.
+/// The name under which wrong differences between two backups are reported.
 pub const NAME: &str = "an undo finds the model's changes";
 
-/// An entry, and whether it has a time to live.
+/// A key's state in a backup: its entry and whether it has a TTL, or `None` if it is absent.
 type State<'a> = Option<(&'a Entry, bool)>;
 
-/// Judges the differences among the keys with a prefix.
+/// Checks the differences that an undo found between two backups, for the keys that start with `prefix`.
 ///
 /// # Errors
-/// The first key for which the model has another difference, or none.
+/// Describes the first key that is reported twice, or whose reported difference doesn't match the model.
 pub fn judge(
     earlier: &ExpectedContents,
     later: &ExpectedContents,

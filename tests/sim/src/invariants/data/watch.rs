@@ -1,7 +1,8 @@
-//! Watches (ours): every change of a key comes once and in order, or `HistoryLost` comes before anything later. A listing
-//! gives each key that exists, in a version from which its changes go on without a gap. In the end nothing is left to tell.
+//! Watch guarantees (specific to kv): every change to a key is delivered exactly once and in order, or else
+//! `HistoryLost` is delivered before any later change. An initial listing returns every existing key, at a version from
+//! which its changes continue without a gap. Eventually, all changes are delivered.
 //!
-//! The changes of a topic's groups come without their values.
+//! Changes to a topic's consumer group records are delivered without their values.
 
 use std::collections::BTreeMap;
 
@@ -15,45 +16,48 @@ use kv_judge::history::Moment;
 use super::topics::group_of;
 use crate::invariants::facts::versions::{Version, Versions, count_before};
 
-/// The name of the property.
+/// The name under which violations of the watch guarantees are reported.
 pub const NAME: &str = "watch";
 
-/// The knowledge of one watcher, over all the times that it resumes.
+/// Checks the events delivered to one watch, across all the times that it resumes.
 #[derive(Debug)]
 pub struct WatchChecker {
     range: KeyRange,
-    /// The moment of its call, or of the last loss of history.
+    /// When the watch was requested, or when it last received `HistoryLost`.
     began: Moment,
-    /// The moment at which it was told that it has started. Only a watch without a listing needs it.
+    /// When the watch received confirmation that it had started. This is only needed for a watch without an initial
+    /// listing.
     started: Option<Moment>,
-    /// Whether it has been, or is being, told all entries.
+    /// Whether the watch received, or is receiving, a listing of all existing entries.
     knows_all: bool,
     is_listing: bool,
-    /// The number of each key's changes that it knows.
+    /// For each key, how many of its changes the watcher is up to date with.
     known: BTreeMap<Key, usize>,
 }
 
 impl WatchChecker {
-    /// A watch that is called now, with or without the entries that exist.
+    /// Creates a checker for a watch requested at `now`. `is_initial` is whether the watch starts with a listing of the
+    /// existing entries.
     #[must_use]
     pub fn new(range: KeyRange, is_initial: bool, now: Moment) -> Self {
         Self { range, began: now, started: None, knows_all: is_initial, is_listing: is_initial, known: BTreeMap::new() }
     }
 
-    /// It is told that it has started. A watch that resumes hears that again.
+    /// Records that the watch was confirmed as started. A resumed watch receives this confirmation again, but only the
+    /// first one counts.
     pub fn started(&mut self, now: Moment) {
         self.started.get_or_insert(now);
     }
 
-    /// It is told that its history is lost.
+    /// Records that the watch received `HistoryLost`, after which a new listing of all entries is expected.
     pub fn history_lost(&mut self, now: Moment) {
         *self = Self::new(self.range.clone(), true, now);
     }
 
-    /// It is told that all entries have come.
+    /// Records that the watch's listing of existing entries is complete.
     ///
     /// # Errors
-    /// If it expects none, or one is missing.
+    /// Fails if no listing was in progress, or if the listing missed a key.
     pub fn synced(&mut self, versions: &Versions) -> Result<(), String> {
         if !std::mem::take(&mut self.is_listing) {
             return Err("a watch that lists nothing is told that it is synced".to_owned());
@@ -67,16 +71,17 @@ impl WatchChecker {
         }
     }
 
-    /// Checks an event that the watch has delivered.
+    /// Checks an event that the watch delivered.
     ///
     /// # Errors
-    /// If that never happened, or is not the next of its key.
+    /// Fails if the change never happened, or is not the next change to its key.
     pub fn check_event(&mut self, event: &Event, versions: &Versions) -> Result<(), String> {
         let all = versions.of(&event.key);
         let is_listed = event.kind == EventKind::Exists;
         let place = all.iter().rposition(|Version { change, .. }| match is_listed {
             true => *change == Event { kind: EventKind::Put, place: change.place, ..event.clone() },
-            // A plain put under a group's key is told with its value. Only the forger makes such puts.
+            // A plain put to a group's key is delivered with its value. Only the simulated forger, which writes
+            // arbitrary records to topic keys, makes such puts.
             false if event.key.as_bytes().starts_with(b"topics/forged/") && change == event => true,
             false if group_of(&event.key).is_some() => *event == Event { value: Value::default(), ..change.clone() },
             false => change == event,
@@ -100,7 +105,8 @@ impl WatchChecker {
         }
     }
 
-    /// Describes a change that it has not been told yet, among those that were committed before a moment.
+    /// Describes a change that was committed before `before` but was not delivered to the watch, or returns `None` if
+    /// the watch is caught up.
     #[must_use]
     pub fn missing_change(&self, versions: &Versions, before: Moment) -> Option<String> {
         let Some(started) =
@@ -128,7 +134,8 @@ mod tests {
     use super::*;
     use crate::invariants::facts::versions::testing::{at, event, two_keys};
 
-    /// Judges a whole watch that is called at 25. A listing ends behind its last entry.
+    /// Checks a complete watch that is requested at time 25 and delivers `events`. Any initial listing is treated as
+    /// complete after the last event.
     fn judged(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
         let versions = two_keys();
         let mut watched = WatchChecker::new(KeyRange::default(), is_initial, at(25));

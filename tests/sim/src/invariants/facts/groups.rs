@@ -1,5 +1,4 @@
-//! The configurations that each shard's group has had, as they were committed. This is no property itself, but some
-//! properties need it.
+//! Tracks the committed Raft configurations of each shard. This is not a property itself, but several checkers need it.
 
 use std::collections::BTreeMap;
 
@@ -12,49 +11,51 @@ use kv_core::{
 
 use super::Fact;
 
-/// The index of the first state of a founded shard.
+/// The log index of a shard's initial state after bootstrap.
 const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
-/// The configurations of all groups, each with the index from which on it is in force.
+/// The committed Raft configurations of all shards, each with the log index at which it took effect.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigurationHistory {
     shards: BTreeMap<ShardId, Vec<(LogIndex, Configuration)>>,
 }
 
 impl ConfigurationHistory {
-    /// The groups of a cluster that is founded with this layout.
+    /// Creates the configuration history of a cluster that is bootstrapped with the given shard map.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
         Self::beginning_at(layout, |_| BOOTSTRAP_INDEX)
     }
 
-    /// Groups that have the replicas of a map, each from an index on.
+    /// Creates a history in which each shard starts with the replicas listed in `map`, at the log index that `index`
+    /// returns for it.
     #[must_use]
     pub fn beginning_at(map: &ShardMap, index: impl Fn(ShardId) -> LogIndex) -> Self {
         let groups = map.shards.iter().map(|row| (row.shard, vec![(index(row.shard), bootstrap::configuration(row))]));
         Self { shards: groups.collect() }
     }
 
-    /// Takes a change from a fact.
+    /// Records the new configuration if `fact` is a committed configuration change.
     pub fn observe(&mut self, fact: &Fact) {
         if let Fact::Configured { shard, index, configuration } = fact {
             self.shards.entry(*shard).or_default().push((*index, configuration.clone()));
         }
     }
 
-    /// All shards that there are, ascending.
+    /// Returns the ids of all known shards in ascending order.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> + '_ {
         self.shards.keys().copied()
     }
 
-    /// The newest configuration of a shard.
+    /// Returns a shard's latest committed configuration.
     #[must_use]
     pub fn newest(&self, shard: ShardId) -> Option<&Configuration> {
         self.shards.get(&shard)?.last().map(|(_, configuration)| configuration)
     }
 
-    /// The configurations by which an entry may be committed: the one in force before it, and the one before that. A leader
-    /// may decide an entry before it knows that the change behind it is committed.
+    /// Returns the configurations whose quorum may commit the entry at `index`: the last one that took effect before
+    /// the entry, and its predecessor. A leader can commit an entry before it learns that the preceding configuration
+    /// change is committed.
     #[must_use]
     pub fn deciding(&self, shard: ShardId, index: LogIndex) -> &[(LogIndex, Configuration)] {
         let all = self.all(shard);
@@ -62,7 +63,7 @@ impl ConfigurationHistory {
         &all[before.saturating_sub(2)..before]
     }
 
-    /// The configuration in force at an index, and all later ones.
+    /// Returns a shard's configuration at `index`, followed by all later configurations.
     #[must_use]
     pub fn since(&self, shard: ShardId, index: LogIndex) -> &[(LogIndex, Configuration)] {
         let all = self.all(shard);

@@ -1,5 +1,5 @@
-//! The contents of each replica's log, taken from the batches that the replica handed to its disk. This is no property
-//! itself, but some properties need it.
+//! Tracks each replica's Raft log, based on the batches that the replica submitted to its disk. This is not a property
+//! itself, but several checkers need it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,40 +7,41 @@ use kv_core::types::{LogIndex, Term};
 
 use super::{Fact, ReplicaLocation};
 
-/// One replica's log: a boundary, and the terms of the entries after it.
+/// A summary of one replica's Raft log: its truncation point, and the terms of the entries after it.
 #[derive(Clone, Debug)]
 pub struct Log {
     boundary: (LogIndex, Term),
     terms: VecDeque<Term>,
 }
 
-/// The logs of all replicas.
+/// Summaries of the Raft logs of all replicas.
 #[derive(Debug, Default)]
 pub struct Logs {
     logs: BTreeMap<ReplicaLocation, Log>,
 }
 
 impl Default for Log {
-    /// Every shard starts as if it had installed a snapshot at index 1 of term 1.
+    /// Returns the initial log. Every shard starts as if it had installed a snapshot at index 1, term 1.
     fn default() -> Self {
         Self { boundary: (LogIndex(1), Term(1)), terms: VecDeque::new() }
     }
 }
 
 impl Log {
-    /// The last index.
+    /// Returns the last index in the log.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         LogIndex(self.boundary.0.0 + self.terms.len() as u64)
     }
 
-    /// The index up to which a state replaces the entries.
+    /// Returns the log's truncation point: the last index that is covered by a checkpoint instead of a log entry.
     #[must_use]
     pub fn boundary(&self) -> LogIndex {
         self.boundary.0
     }
 
-    /// The term of the entry at an index, `None` if it is beyond the end or before the boundary.
+    /// Returns the term of the entry at `index`, or `None` if the index is past the end of the log or before its
+    /// truncation point.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         let place = usize::try_from(index.0.checked_sub(self.boundary.0.0)?).ok()?;
@@ -54,16 +55,16 @@ impl Log {
 }
 
 impl Logs {
-    /// The log of a replica.
+    /// Returns a replica's Raft log, or `None` if nothing was recorded for the replica.
     #[must_use]
     pub fn of(&self, place: ReplicaLocation) -> Option<&Log> {
         self.logs.get(&place)
     }
 
-    /// Updates the logs with a fact.
+    /// Updates the logs if `fact` is a replica start, a snapshot installation or an append.
     ///
     /// # Errors
-    /// If an entry does not continue the log, or a recovered log has a gap; with a description.
+    /// Returns a description if an appended entry is not contiguous with the log, or if a recovered log has a gap.
     pub fn observe(&mut self, fact: &Fact) -> Result<(), String> {
         match fact {
             Fact::Started { place, boundary, entries, .. } => {

@@ -1,9 +1,10 @@
-//! The facts about replicas that the simulator gives to the checks. A fact is plain data, and is given once, when it
-//! happens.
+//! The facts that the simulator reports to the checkers about replicas. A fact is plain data, and is reported once,
+//! when it happens.
 //!
-//! The simulator sees all nodes at one instant, so it reports facts instead of a node's opinion. The contents of a log
-//! are taken from the batches that the node hands to its disk, and the promises of a replica from the messages that it
-//! sends. At the end of every event the simulator gives a [`Fact::View`] for each replica whose view changed.
+//! The simulator can observe all nodes at the same instant, so it reports what actually happened rather than what a
+//! node believes. Log contents come from the batches that a node submits to its disk, and a replica's votes and
+//! acknowledgements come from the messages that it sends. After every event, the simulator reports a [`Fact::View`] for
+//! each replica whose view changed.
 
 pub mod groups;
 pub mod logs;
@@ -24,28 +25,28 @@ use kv_core::{
 use kv_judge::history::{Name, ObservedEntry};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The limits of a run, as far as the checks need them.
+/// The configured limits of a simulation run that the checkers need to know.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// For how long an async write may be uncommitted at the leader that acknowledged it before later ones must wait. The
-    /// time is simulated time, for the slowest clock of the run.
+    /// Maximum time that an acknowledged async write can remain uncommitted at its leader before later async writes
+    /// must wait. It is in simulated microseconds, assuming the slowest clock in the run.
     pub uncommitted_micros_max: u64,
-    /// The most async writes of a shard that are acknowledged and not committed.
+    /// Maximum number of acknowledged but uncommitted async writes per shard.
     pub uncommitted_commands_max: usize,
-    /// The most bytes of such writes.
+    /// Maximum total size of the acknowledged but uncommitted async writes per shard, in bytes.
     pub uncommitted_bytes_max: u64,
-    /// The limits of the sessions that a shard remembers.
+    /// The limits on the client sessions that a shard retains.
     pub sessions: SessionBounds,
 }
 
-/// A replica and its place.
+/// Identifies a replica, along with its shard and the node that hosts it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaLocation {
-    /// The node.
+    /// The node that hosts the replica.
     pub node: NodeId,
-    /// The shard.
+    /// The shard that the replica belongs to.
     pub shard: ShardId,
-    /// The replica.
+    /// The replica's id.
     pub replica: ReplicaId,
 }
 
@@ -55,328 +56,337 @@ impl std::fmt::Display for ReplicaLocation {
     }
 }
 
-/// The role of a replica in its term.
+/// A replica's Raft role in its current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It follows a leader.
+    /// The replica is a follower.
     #[default]
     Follower,
-    /// It asks whether it could win an election.
+    /// The replica is running a pre-vote to find out whether it could win an election.
     PreCandidate,
-    /// It asks for votes.
+    /// The replica is requesting votes in an election.
     Candidate,
-    /// It leads the shard.
+    /// The replica is the shard's leader.
     Leader,
 }
 
-/// The state of a replica, as its node would describe it.
+/// A replica's Raft and state machine status, as reported by its own node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaView {
-    /// The replica.
+    /// The replica that this view describes.
     pub place: ReplicaLocation,
-    /// Its role.
+    /// The replica's Raft role.
     pub role: Role,
-    /// Its term.
+    /// The replica's current Raft term.
     pub term: Term,
-    /// The replica that it voted for in that term.
+    /// The candidate that the replica voted for in its current term, if any.
     pub vote: Option<ReplicaId>,
-    /// The replica that it considers the leader.
+    /// The current leader as known to the replica, if any.
     pub leader: Option<ReplicaId>,
-    /// The highest index that it knows to be committed.
+    /// The highest log index that the replica knows to be committed.
     pub commit: LogIndex,
-    /// The applied index of its own state (not raft's).
+    /// The applied index of the replica's state machine, as opposed to the one that raft-rs tracks.
     pub applied: LogIndex,
-    /// The first index that its log still holds.
+    /// The first index that the replica's Raft log still holds.
     pub first_index: LogIndex,
-    /// The last index of its log, synced or not.
+    /// The last index in the replica's Raft log, including unsynced entries.
     pub last_index: LogIndex,
-    /// The arc in its state; `None` for the meta shard, or while the replica is unverified.
+    /// The arc of the hash ring that the replica's state machine owns. `None` for the meta shard, or while the
+    /// replica's state is unverified.
     pub arc: Option<Arc>,
-    /// The epoch in its state; 0 while the replica is unverified.
+    /// The shard epoch in the replica's state machine, or 0 while that state is unverified.
     pub epoch: Epoch,
 }
 
-/// An entry of a log, identified by all three fields.
+/// Identifies a Raft log entry by its index, term and content hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryFingerprint {
-    /// Its index.
+    /// The entry's log index.
     pub index: LogIndex,
-    /// Its term.
+    /// The term in which the entry was proposed.
     pub term: Term,
-    /// [`hash_entry`] of its type and data.
+    /// The hash of the entry's type and data, as computed by [`hash_entry`].
     pub hash: u64,
 }
 
-/// A command of an applied entry, with its outcome.
+/// A command from an applied log entry, with its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedCommand {
-    /// The write's sequence in its session, if it has one.
+    /// The write's session and sequence number, if it was sent in a session.
     pub stamp: Option<(SessionId, Sequence)>,
-    /// The key and value that it writes; `None` if it is no write.
+    /// The key and value that the command writes, or `None` if it is not a write.
     pub write: Option<AppliedWrite>,
-    /// Its outcome. A remembered outcome is given as it is remembered.
+    /// The command's outcome. For a retried write, this is the outcome as cached in its session.
     pub outcome: CommandOutcome,
 }
 
-/// The key and value that a command writes.
+/// The key and value written by an applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedWrite {
-    /// The key.
+    /// The key that is written.
     pub key: Name,
-    /// The value; `None` deletes.
+    /// The value that is put, or `None` for a delete.
     pub value: Option<Name>,
 }
 
-/// A synced record of a block.
+/// A WAL record that was synced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncedRecord {
-    /// An entry; it replaces all entries at or above its index.
+    /// A Raft log entry, which replaces all entries at or above its index.
     Entry {
-        /// Its index.
+        /// The entry's log index.
         index: LogIndex,
-        /// Its term.
+        /// The term in which the entry was proposed.
         term: Term,
     },
-    /// The log begins after this index: a state replaces all entries up to it.
+    /// A new truncation point for the Raft log. A checkpoint replaces all entries up to this point.
     Boundary {
-        /// The index.
+        /// The last log index that the checkpoint covers.
         index: LogIndex,
     },
-    /// Term and vote.
+    /// The replica's Raft hard state: its term and vote.
     HardState {
-        /// The term.
+        /// The replica's current term.
         term: Term,
-        /// The vote in that term.
+        /// The candidate that the replica voted for in `term`, if any.
         vote: Option<ReplicaId>,
     },
 }
 
-/// An event on a replica, or something that one does.
+/// Something that a replica did or that happened to it, as reported by the simulator to the checkers.
 #[derive(Clone, Debug)]
 pub enum Fact {
-    /// A replica started, in the `start`th process of its node. It remembers nothing from before.
+    /// A replica started in a new process of its node, with no in-memory state from before.
     Started {
-        /// The replica.
+        /// The replica that started.
         place: ReplicaLocation,
-        /// The number of the node's process, from 1.
+        /// The 1-based count of process starts on the replica's node.
         start: u64,
-        /// The term of the hard state that recovery found.
+        /// The term in the recovered hard state.
         term: Term,
-        /// The vote in that term.
+        /// The vote in the recovered hard state, if any.
         vote: Option<ReplicaId>,
-        /// The commit index, which may be lower than the one known before.
+        /// The recovered commit index, which can be lower than before the restart.
         commit: LogIndex,
-        /// Index and term of the log's boundary: a checkpoint replaces the entries up to it.
+        /// The index and term of the recovered log's truncation point. A checkpoint replaces all entries up to it.
         boundary: (LogIndex, Term),
-        /// The entries of the recovered log, from the one after the boundary on.
+        /// The recovered log entries, starting just after the truncation point.
         entries: Vec<EntryFingerprint>,
     },
-    /// A process started, and its disk lacks a replica that the previous process had: the replica was created and not
-    /// yet synced. If it was synced all the same, the loss shows when the replica is created again, which is reported
-    /// as a start too.
+    /// A process started, and a replica that the previous process had is missing from its disk, because the replica's
+    /// creation was not synced yet. If the creation was in fact synced, the loss is detected when the replica is
+    /// recreated, which is also reported as a start.
     NotFound {
-        /// The replica.
+        /// The replica that is missing.
         place: ReplicaLocation,
     },
-    /// The tombstone of a replica was synced: it is gone from its node for good.
+    /// A replica's tombstone was synced, so the replica is permanently removed from its node.
     Removed {
-        /// The replica.
+        /// The replica that was removed.
         place: ReplicaLocation,
     },
-    /// A change of a group's configuration is committed. These facts come in the order of the log, before any that rests on
-    /// the new configuration. The first configuration of each group is that of the founding.
+    /// A Raft configuration change was committed. These facts are reported in log order, and before any fact that
+    /// depends on the new configuration. Each group's first configuration is the one from bootstrap.
     Configured {
-        /// The shard.
+        /// The shard whose configuration changed.
         shard: ShardId,
-        /// The index of the entry that made the change.
+        /// The log index of the configuration change entry.
         index: LogIndex,
-        /// The configuration from that index on.
+        /// The configuration in effect from `index` onwards.
         configuration: Configuration,
     },
-    /// A running replica gave up its state. It loads another one, which may be older, and applies the entries after
-    /// that again.
+    /// A running replica dropped its state machine's state. It will load another state, which can be older, and reapply
+    /// the entries after it.
     StateLost {
-        /// The replica.
+        /// The replica that dropped its state.
         place: ReplicaLocation,
     },
-    /// An entry was handed to the disk. It replaces all entries at or above its index. These facts come in the order of
-    /// the log.
+    /// A log entry was submitted to the disk, replacing all entries at or above its index. These facts are reported in
+    /// log order.
     Appended {
-        /// The replica.
+        /// The replica that appended the entry.
         place: ReplicaLocation,
-        /// The entry.
+        /// The entry that was appended.
         entry: EntryFingerprint,
     },
-    /// A block was synced. This fact comes before the node hears of the sync.
+    /// A WAL block was synced. This is reported before the node is notified of the sync.
     Synced {
-        /// The replica.
+        /// The replica whose records were synced.
         place: ReplicaLocation,
-        /// The records that the block holds of this replica, in their order.
+        /// The replica's records in the synced block, in order.
         records: Vec<SyncedRecord>,
     },
-    /// A snapshot was installed: the log now begins at this boundary, and has no entries.
+    /// A Raft snapshot was installed. The replica's log is now empty, and continues after the snapshot's index.
     Installed {
-        /// The replica.
+        /// The replica that installed the snapshot.
         place: ReplicaLocation,
-        /// Index of the snapshot.
+        /// The last log index that the snapshot covers.
         index: LogIndex,
-        /// Its term.
+        /// The term of the last log entry that the snapshot covers.
         term: Term,
-        /// The digest of the snapshot's state.
+        /// The digest (hash) of the state in the snapshot.
         digest: Digest,
     },
-    /// A replica became the leader of a term. This fact comes before any of its messages of that term.
+    /// A replica became leader. This is reported before any messages that it sends as leader in that term.
     BecameLeader {
-        /// The replica.
+        /// The replica that won the election.
         place: ReplicaLocation,
-        /// The term.
+        /// The term in which the replica is leader.
         term: Term,
-        /// The last index of its log when it won, before the entry that opens its term.
+        /// The leader's last log index when it won the election, before it appended the first entry of its term.
         last_index: LogIndex,
     },
-    /// A message with a promise was *sent* by a replica: a request for votes, a vote, an append or the answer to one.
-    /// Pre-votes are left out, since their term is not the sender's, and so are answers to heartbeats, which may be
-    /// sent before their term is synced.
+    /// A replica *sent* a message that relies on its persistent state: a vote request, a vote, an append, or an append
+    /// response. Pre-votes are excluded, because they don't carry the sender's own term. So are heartbeat responses,
+    /// which can be sent before their term is synced.
     Promised {
-        /// The replica that made the promise.
+        /// The replica that sent the message.
         place: ReplicaLocation,
-        /// The message's term.
+        /// The Raft term in the message.
         term: Term,
-        /// The candidate, if the message grants a vote or asks for votes (which is a vote for oneself).
+        /// The candidate that the sender voted for, if the message grants a vote or requests votes (an implicit vote
+        /// for the sender).
         vote: Option<ReplicaId>,
-        /// In a successful append response: the index up to which the replica says that its log equals the leader's.
+        /// For a successful append response, the index up to which the replica claims that its log matches the
+        /// leader's.
         accepted: Option<LogIndex>,
     },
-    /// A replica learned that its log is committed up to an index. This fact comes when its commit index changes.
+    /// A replica learned that its log is committed up to an index. This is reported whenever its commit index changes.
     Committed {
-        /// The replica.
+        /// The replica whose commit index changed.
         place: ReplicaLocation,
-        /// The new commit index.
+        /// The replica's new commit index.
         index: LogIndex,
-        /// The replica's term at that time: the entry was committed in this term or before.
+        /// The replica's current term. The entry was committed in this term or an earlier one.
         term: Term,
     },
-    /// An entry was applied to a replica's state.
+    /// A log entry was applied to a replica's state machine.
     Applied {
-        /// The replica.
+        /// The replica that applied the entry.
         place: ReplicaLocation,
-        /// The entry.
+        /// The entry that was applied.
         entry: EntryFingerprint,
-        /// Its commands in order, with their outcomes; empty if the entry has none.
+        /// The entry's commands in order, with their outcomes. Empty if the entry has no commands.
         commands: Vec<AppliedCommand>,
     },
-    /// An entry was applied for the first time on any replica, so it is committed. This fact comes once for each index,
-    /// in their order, before the replica's [`Fact::Applied`], and also if the state of that replica was altered.
+    /// A log entry was applied for the first time on any replica, which means that it is committed. This is reported
+    /// once per index, in log order, before the replica's [`Fact::Applied`]. It is reported even if the simulator
+    /// corrupted that replica's state.
     FirstApplied {
-        /// The shard.
+        /// The shard whose log contains the entry.
         shard: ShardId,
-        /// The entry's index.
+        /// The entry's log index.
         index: LogIndex,
-        /// Its term.
+        /// The term in which the entry was proposed.
         term: Term,
-        /// Its commands.
+        /// The commands in the entry.
         commands: Vec<Command>,
-        /// The change of the group's configuration that it asks for, if it is such an entry.
+        /// The requested Raft configuration change, if this is a configuration change entry.
         change: Option<ConfigurationChange>,
     },
-    /// A replica that was not altered reported the digest of its whole state.
+    /// A replica reported the digest (hash) of its entire state. Replicas whose state the simulator corrupted are
+    /// excluded.
     ReportedDigest {
-        /// The replica.
+        /// The replica that reported the digest.
         place: ReplicaLocation,
-        /// The applied index of that state.
+        /// The applied index of the state that was hashed.
         index: LogIndex,
-        /// Its digest.
+        /// The digest of the replica's state at `index`.
         digest: Digest,
     },
     /// A leader acknowledged an async write before it was committed.
     AcceptedAsync {
-        /// The leader.
+        /// The leader that acknowledged the write.
         place: ReplicaLocation,
-        /// The place of the write in the log.
+        /// The write's position in the Raft log.
         token: Token,
-        /// The size of its command, as the leader counts it against the limit.
+        /// The size of the write's command in bytes, as the leader counts it towards the limit on uncommitted async
+        /// writes.
         bytes: u64,
-        /// How long the answer had been ready before it was sent, because its node stood still.
+        /// How long the response was delayed because the node was paused, in microseconds.
         held_micros: u64,
     },
-    /// A replica answered `wait_durable`.
+    /// A replica responded to a `wait_durable` request.
     AnsweredWaitDurable {
-        /// The replica that answered.
+        /// The replica that responded.
         place: ReplicaLocation,
-        /// The token in question.
+        /// The token of the write that the client asked about.
         token: Token,
-        /// `true` for durable, `false` for lost. The answer "too old to tell" is not reported.
+        /// `true` if the write was reported as durable, and `false` if it was reported as lost. No fact is generated if
+        /// the write was too old to determine.
         durable: bool,
     },
-    /// A replica answered a read of one key.
+    /// A replica responded to a single-key read.
     AnsweredRead {
-        /// The replica that answered.
+        /// The replica that served the read.
         place: ReplicaLocation,
-        /// The key.
+        /// The key that was read.
         key: Name,
-        /// The entry in the answer.
+        /// The entry in the response, or `None` if the key was absent.
         entry: Option<ObservedEntry>,
         /// The shard's revision in the state that was read.
         at: Revision,
     },
-    /// A leader acknowledged a write that is committed.
+    /// A leader acknowledged a committed write.
     AcknowledgedWrite {
-        /// The leader.
+        /// The leader that acknowledged the write.
         place: ReplicaLocation,
-        /// The revision that the write got; 0 if it changed nothing.
+        /// The revision assigned to the write, or 0 if it changed nothing.
         revision: Revision,
     },
-    /// A replica answered a read that may return old data. This fact comes after [`Fact::AnsweredRead`].
+    /// A replica responded to a read that allows stale data. This is reported after the read's [`Fact::AnsweredRead`].
     AnsweredStaleRead {
-        /// The replica that answered.
+        /// The replica that served the read.
         place: ReplicaLocation,
         /// The shard's revision in the state that was read.
         at: Revision,
-        /// The greatest age that the client accepts, in microseconds of the replica's own clock; `None` for any.
+        /// Maximum staleness that the client accepts, in microseconds on the replica's clock, or `None` if there is no
+        /// limit.
         requested_age_micros_max: Option<u64>,
-        /// The age in the answer, by the same clock; `None` if it is unknown.
+        /// The staleness reported in the response, in microseconds on the replica's clock, or `None` if unknown.
         reported_age_micros: Option<u64>,
-        /// The simulated time at which that clock showed the moment to which this age reaches back.
+        /// The simulated time at which the state was still current according to the response. This is when the
+        /// replica's clock showed the response time minus the reported age.
         current_at_micros: Option<u64>,
     },
-    /// A replica's state was proven anew, or was altered by the simulator and is no longer watched. The next entry that
-    /// it applies follows this index.
+    /// A replica's state was verified again, or was corrupted by the simulator and is no longer checked. The replica
+    /// resumes applying entries after `index`.
     StateReset {
-        /// The replica.
+        /// The replica whose state was reset.
         place: ReplicaLocation,
-        /// The applied index of its state.
+        /// The applied index of the replica's state.
         index: LogIndex,
     },
-    /// A replica has a durable checkpoint.
+    /// A replica has a durable checkpoint of its state.
     Checkpointed {
-        /// The replica.
+        /// The replica that has the checkpoint.
         place: ReplicaLocation,
-        /// The checkpoint's index.
+        /// The last log index that the checkpoint covers.
         index: LogIndex,
-        /// The digest of its state.
+        /// The digest (hash) of the state in the checkpoint.
         digest: Digest,
     },
-    /// A replica offered a checkpoint to another one.
+    /// A replica offered a checkpoint to another replica, as the first step of sending a Raft snapshot.
     Offered {
-        /// The replica that made the offer.
+        /// The replica that offered the checkpoint.
         place: ReplicaLocation,
-        /// The checkpoint's index.
+        /// The last log index that the checkpoint covers.
         index: LogIndex,
-        /// The digest of its state.
+        /// The digest (hash) of the state in the checkpoint.
         digest: Digest,
     },
-    /// A replica discarded its state because a majority holds another one.
+    /// A replica discarded its state because a quorum has a different state at the same index.
     Discarded {
-        /// The replica.
+        /// The replica that discarded its state.
         place: ReplicaLocation,
-        /// The index at which the states differed.
+        /// The log index at which the states differed.
         index: LogIndex,
     },
-    /// The view of a replica after an event, if it changed.
+    /// A replica's status after a simulator event. This is only reported if the status changed.
     View(ReplicaView),
 }
 
-/// The hash of an entry's type (as a number) and data.
+/// Hashes a Raft log entry's numeric type and its data.
 #[must_use]
 pub fn hash_entry(entry_type: u8, data: &[u8]) -> u64 {
     xxh3_64(data) ^ u64::from(entry_type).wrapping_mul(0x9e37_79b9_7f4a_7c15)

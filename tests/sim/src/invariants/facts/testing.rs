@@ -1,4 +1,4 @@
-//! Helpers for the tests of all properties: short ways to write facts, and a clock that counts them.
+//! Test helpers for all property checkers: shorthand constructors for facts, and a driver that timestamps them.
 
 use kv_core::{
     command::{CommandOutcome, Previous},
@@ -17,7 +17,7 @@ pub(crate) const SESSIONS: SessionBounds = SessionBounds {
     outcome_bytes_max: OUTCOME_BYTES_MAX,
 };
 
-/// The limits of production.
+/// The limits that a production cluster uses.
 pub(crate) const BOUNDS: Bounds = Bounds {
     uncommitted_micros_max: 100_000,
     uncommitted_commands_max: 1_000,
@@ -25,7 +25,7 @@ pub(crate) const BOUNDS: Bounds = Bounds {
     sessions: SESSIONS,
 };
 
-/// The replica of shard 1 on this node; its id equals the node's.
+/// Returns the replica of shard 1 on the given node. Its replica id equals the node id.
 pub(crate) fn place(node: u64) -> ReplicaLocation {
     ReplicaLocation { node: NodeId(node), shard: ShardId(1), replica: ReplicaId(node) }
 }
@@ -54,14 +54,14 @@ pub(crate) fn applied(node: u64, index: u64, term: u64, commands: Vec<AppliedCom
     Fact::Applied { place: place(node), entry: mark(index, term, index), commands }
 }
 
-/// An entry with one put of the key `k`, which got this revision.
+/// Returns a fact in which node 1 applies an entry with a single put to the key `k`, at the given revision.
 pub(crate) fn put(index: u64, term: u64, revision: u64, value: &str) -> Fact {
     let write = AppliedWrite { key: "k".into(), value: Some(value.into()) };
     let outcome = CommandOutcome::Written { revision: Revision(revision), previous: Previous::NotAsked };
     applied(1, index, term, vec![AppliedCommand { stamp: None, write: Some(write), outcome }])
 }
 
-/// A start that finds these entries in a log whose boundary is index 1 of term 1.
+/// Returns a fact in which a replica starts and recovers `entries`, in a log truncated at index 1, term 1.
 pub(crate) fn started(node: u64, term: u64, vote: Option<u64>, commit: u64, entries: &[EntryFingerprint]) -> Fact {
     Fact::Started {
         place: place(node),
@@ -74,7 +74,7 @@ pub(crate) fn started(node: u64, term: u64, vote: Option<u64>, commit: u64, entr
     }
 }
 
-/// From this index on these replicas vote in the group of shard 1; their ids equal their nodes'.
+/// Returns a fact that makes `voters` the voters of shard 1 from `index` onwards. Each replica id equals its node id.
 pub(crate) fn configured(index: u64, voters: &[u64]) -> Fact {
     let configuration = Configuration {
         voters: voters.iter().copied().map(ReplicaId).collect(),
@@ -84,7 +84,7 @@ pub(crate) fn configured(index: u64, voters: &[u64]) -> Fact {
     Fact::Configured { shard: ShardId(1), index: LogIndex(index), configuration }
 }
 
-/// Passes facts to a check, one in each event, a millisecond apart.
+/// Feeds facts to `check` as consecutive events one millisecond apart, and returns the first violation.
 pub(crate) fn judge(
     facts: &[Fact],
     mut check: impl FnMut(Moment, &Fact) -> Result<(), Violation>,

@@ -1,4 +1,4 @@
-//! The commands and expiries in a topic, as the model tells them to the judges.
+//! Topic commands and expiries, as the model reports them to the checkers.
 
 use kv_core::{
     refusal::Refusal,
@@ -6,24 +6,24 @@ use kv_core::{
     types::{Key, Revision, Ttl},
 };
 
-/// A command that a shard has run. One that a session answers is not run.
+/// A topic command that a shard executed. Retries that are served from a session's cached outcome are not executed.
 #[derive(Clone, Debug)]
 pub struct TopicRun {
-    /// The command.
+    /// The command that was executed.
     pub command: TopicCommand,
-    /// Its result. Its transaction commits unless this is a refusal.
+    /// The command's result. The enclosing transaction commits unless this is an error.
     pub result: Result<TopicResult, Refusal>,
-    /// Its effect.
+    /// The changes that the command made to its partition.
     pub step: TopicStep,
 }
 
-/// The effect of a command on a partition, or of an expiry there.
+/// The changes that a command or an expiry made to a topic partition.
 #[derive(Clone, Debug)]
 pub struct TopicStep {
-    /// The shard's time and level.
+    /// The shard's time, next revision and level when the step ran.
     pub moment: Moment,
-    /// The keys that it has changed.
+    /// The keys that the step changed, with the revision of each change.
     pub writes: Vec<(Key, Revision)>,
-    /// The keys that it has given a time to live.
+    /// The keys on which the step set a TTL, with that TTL.
     pub ttls: Vec<(Key, Ttl)>,
 }

@@ -1,4 +1,4 @@
-//! Every change of every key, as the model has made it. Scans and watches are judged against it.
+//! The version history of every key, as produced by the model. Scans and watches are checked against it.
 
 use std::collections::BTreeMap;
 
@@ -9,46 +9,46 @@ use kv_core::{
 };
 use kv_judge::history::Moment;
 
-/// A change, with the moment at which a replica first applied it. No caller has seen it before.
+/// A change to a key, with the time at which a replica first applied it. No client can observe the change before then.
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// The moment.
+    /// When a replica first applied the change.
     pub at: Moment,
-    /// The change.
+    /// The put, delete or expiry that created this version.
     pub change: Event,
 }
 
 impl Version {
-    /// Whether the key exists after it.
+    /// Checks whether the key exists after this change.
     #[must_use]
     pub fn exists(&self) -> bool {
         self.change.kind == EventKind::Put
     }
 }
 
-/// The changes of all keys.
+/// The version history of all keys.
 #[derive(Debug, Default)]
 pub struct Versions(BTreeMap<Key, Vec<Version>>);
 
 impl Versions {
-    /// Adds the next change of a key.
+    /// Appends a change to its key's history.
     pub fn add(&mut self, at: Moment, change: Event) {
         self.0.entry(change.key.clone()).or_default().push(Version { at, change });
     }
 
-    /// The changes of a key, oldest first.
+    /// Returns a key's versions, oldest first.
     #[must_use]
     pub fn of(&self, key: &Key) -> &[Version] {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The keys of a range that ever existed, with their changes.
+    /// Returns every key in `range` that ever existed, along with its versions.
     pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (&'a Key, &'a [Version])> {
         self.0.iter().filter(|(key, _)| range.contains(key.as_bytes())).map(|(key, versions)| (key, &versions[..]))
     }
 }
 
-/// The number of a key's changes that were committed before a moment.
+/// Returns how many of a key's versions were committed before `moment`.
 #[must_use]
 pub fn count_before(versions: &[Version], moment: Moment) -> usize {
     versions.partition_point(|version| version.at < moment)
@@ -70,7 +70,8 @@ pub(crate) mod testing {
         Event { kind, key: Key::new(key).unwrap(), revision: Revision(revision), place: Revision(revision), value }
     }
 
-    /// `a` is put at 10 and 30, and deleted at 50. `b` is put at 20 and 40. The revisions are a tenth of these.
+    /// Returns a history in which `a` is put at times 10 and 30 and deleted at 50, and `b` is put at 20 and 40. Each
+    /// revision is the time divided by ten.
     pub(crate) fn two_keys() -> Versions {
         let mut versions = Versions::default();
         for (key, revision) in [("a", 1), ("b", 2), ("a", 3), ("b", 4), ("a", 5)] {

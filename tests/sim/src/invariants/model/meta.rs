@@ -1,8 +1,9 @@
-//! The meta shard in the model.
+//! The meta shard in the reference model.
 //!
-//! It is the core's own state, with a key index that is always empty. So the checks compare all replicas with one that has
-//! no disk, no checkpoints and no faults, but not with other code: the account of the cluster has tests of its own, and
-//! [`crate::invariants::shards::map_is_state`] compares it with what the groups have.
+//! This uses the core's own state machine, with a key index that is always empty. All replicas are therefore compared
+//! with a replica that has no disk, checkpoints or faults, but not with an independent implementation. The cluster
+//! metadata logic has its own tests, and [`crate::invariants::shards::map_is_state`] compares the metadata with the
+//! actual Raft groups.
 
 use kv_core::{
     command::{Command, CommandOutcome},
@@ -15,10 +16,10 @@ use kv_core::{
 
 use crate::disk::MemoryStore;
 
-/// The tree that the state reads, which has nothing.
+/// The id of the empty key index tree that the model's meta shard reads from.
 const TREE: ReplicaId = ReplicaId(1);
 
-/// The right state of the meta shard.
+/// The expected state of the meta shard.
 #[derive(Debug)]
 pub(super) struct Meta {
     state: ShardState,
@@ -26,7 +27,7 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    /// The state after a founding.
+    /// Creates the meta shard's initial state after bootstrap.
     pub(super) fn bootstrapped(header: StateHeader) -> Self {
         let store = MemoryStore::default();
         store.reset(TREE).expect("a key index in memory fails only when it is told to");
@@ -34,7 +35,7 @@ impl Meta {
         Self { state: state.expect("there are no records that could be wrong"), store }
     }
 
-    /// The map of the cluster; `None` while the cluster's level is the first.
+    /// Returns the cluster's shard map, or `None` while the cluster is at the first level.
     pub(super) fn map(&self) -> Option<ShardMap> {
         self.state.map()
     }
@@ -43,7 +44,7 @@ impl Meta {
         self.state.digest_of_all(&Tree::new(&self.store, TREE)).expect("the key index does not fail")
     }
 
-    /// Applies the next entry of the log.
+    /// Applies the meta shard's next log entry and returns the outcomes of its commands.
     pub(super) fn apply(
         &mut self,
         index: LogIndex,
@@ -53,7 +54,7 @@ impl Meta {
     ) -> Vec<CommandOutcome> {
         let mut outcomes = Vec::new();
         match change {
-            // A change that is not admitted changes nothing.
+            // A rejected configuration change has no effect.
             Some(change) => drop(self.state.apply_configuration(index, term, change)),
             None => {
                 let tree = Tree::new(&self.store, TREE);

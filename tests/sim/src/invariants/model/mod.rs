@@ -1,18 +1,19 @@
-//! The model of the state (ours): the state that the commands of a log must produce, computed by the simplest code that
-//! could be right. Every replica must hold that state.
+//! The reference model (specific to kv): the state that a log's commands must produce, computed by the simplest
+//! possible code. Every replica must have this state.
 //!
-//! Agreement between replicas is no proof, since they agree about everything that all of them forget or get wrong in
-//! the same way. The model therefore applies every committed command to a state of its own: a map of entries, a map of
-//! sessions, a few counters. The outcome of each command must equal the model's on every replica. So must
-//! the digest of the whole state wherever one is reported: at each checkpoint, load and install, at regular comparisons
-//! of running replicas, and on all replicas at the end.
+//! Agreement between replicas proves little, because they also agree when they all lose or miscompute something in the
+//! same way. The model therefore applies every committed command to its own state, which consists of a map of entries,
+//! a map of sessions and a few counters. On every replica, each command's outcome must equal the model's. So must the
+//! digest of the entire state, whenever it is reported: at each checkpoint, load and snapshot installation, at periodic
+//! comparisons of running replicas, and on all replicas at the end of the run.
 //!
-//! The model shares a few parts with the core that have tests of their own: the encoded records of entries and locks, the hash, the
-//! first state of a founded shard, and what a change makes of a configuration. Sessions, conditions, revisions, evictions
-//! and the encoding of sessions are written anew in [`shard`]. The meta shard is the core's own state ([`meta`] says what
-//! that shows). So are the rules of topics, which [`super::data::topics`] judges.
+//! The model shares a few separately tested parts with the core: the record encoding of entries and locks, the hash
+//! function, the initial state of a bootstrapped shard, and how a configuration change is applied. Sessions,
+//! conditions, revisions, evictions and the session encoding are reimplemented in [`shard`]. The meta shard uses the
+//! core's own state machine ([`meta`] explains what that still verifies). Topics also use the core's logic, and are
+//! checked by [`super::data::topics`].
 //!
-//! *Left out*: which client may read which state when (other properties cover that).
+//! *Not checked*: which state a client may read at what time. Other properties cover that.
 
 mod meta;
 mod sessions;
@@ -42,61 +43,65 @@ pub use self::shard::earlier::EarlierState;
 use self::{meta::Meta, shard::Shard};
 use super::facts::{AppliedCommand, Fact, ReplicaLocation, TopicRun, TopicStep};
 
-/// A deadline that its shard has not expired yet.
+/// A key's expiry deadline that its shard has not processed yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline<'a> {
-    /// Its key.
+    /// The key that the deadline applies to.
     pub key: &'a Key,
-    /// Its time on the shard's clock.
+    /// When the key expires, on the shard's clock.
     pub at: LogTime,
-    /// The last time in the shard's log.
+    /// The shard's current time, which is the latest time recorded in its log.
     pub shard_time: LogTime,
 }
 
-/// The index of the first state of a founded shard.
+/// The log index of a shard's initial state after bootstrap.
 const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
-/// An effect of a committed command, for the judges of scans, watches, transactions and expiry.
+/// An effect of a committed command, which the model reports to the checkers for scans, watches, transactions and
+/// expiry.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// A key has changed.
+    /// A key was put, deleted or expired.
     Changed(Event),
-    /// A key has got a time to live from the command that is told next.
+    /// A key's TTL was set by the command that is reported next.
     TtlSet(Key, Ttl),
-    /// A write or a transaction was run, with this outcome. Those that a session answers are not.
+    /// A write or transaction was executed with this outcome. Retries that are served from a session's cached outcome
+    /// are not reported.
     Ran(Command, CommandOutcome),
-    /// A write met a lock in the entry at this place, and did nothing.
+    /// A write had no effect because its key was locked. The tuple is the index and term of the write's log entry.
     Blocked(Command, (LogIndex, Term)),
-    /// A transaction over shards commits, with this outcome. The changes in its primary shard are told next.
+    /// A cross-shard transaction committed with this outcome. Its changes in the primary shard are reported next.
     Committed(Box<Decide>, Transacted),
-    /// A command on a topic was run. Its changes were told before.
+    /// A topic command was executed. Its changes were reported before this effect.
     OnTopic(Box<TopicRun>),
-    /// Keys of a partition have expired. These changes, and all that follow from them, were told before.
+    /// Keys of a topic partition expired. The expiries, and all changes that resulted from them, were reported before
+    /// this effect.
     ExpiredInTopic(Partition, Box<TopicStep>),
-    /// A lock is freed, with the change that it makes.
+    /// A transaction lock was released, along with the resulting change to its key, if any.
     LockReleased(LockId, Option<Event>),
 }
 
-/// The right state of all shards.
+/// The reference model, which computes the expected state of every shard from its committed log entries.
 #[derive(Debug, Default)]
 pub struct Model {
     shards: BTreeMap<ShardId, ShardHistory>,
-    /// Digests of states that no committed entry has produced yet, with the replicas that reported them.
+    /// Digests that replicas reported for log indexes that the model has not reached yet. They are checked once the
+    /// entry is committed.
     early_digests: BTreeMap<(ShardId, LogIndex), Vec<(ReplicaLocation, Digest)>>,
-    /// Effects that nobody has taken yet, with the moments at which they were committed.
+    /// The effects that `take_effects` has not returned yet, each with its commit time.
     effects: Vec<(Moment, Effect)>,
 }
 
-/// The right state of one shard, and what became of it at each index.
+/// The expected state of one shard, with its command outcomes and state digest at every log index.
 #[derive(Debug)]
 struct ShardHistory {
     state: State,
     term: Term,
-    /// The index of its first state.
+    /// The log index of the shard's initial state.
     first: LogIndex,
-    /// The outcomes of each log entry after that.
+    /// The command outcomes of each log entry after `first`.
     outcomes: Vec<Vec<CommandOutcome>>,
-    /// The digest at each index from the first on.
+    /// The state digest at each log index, starting at `first`.
     digests: Vec<Digest>,
 }
 
@@ -122,14 +127,15 @@ impl ShardHistory {
         Self::from_header(header, bounds)
     }
 
-    /// A shard with this first state, which has no records.
+    /// Creates the history of a shard whose initial state has the given header and no records.
     fn from_header(header: StateHeader, bounds: SessionBounds) -> Self {
         let term = header.term;
         let state = match header.arc {
             None => State::Meta(Box::new(Meta::bootstrapped(header))),
             Some(_) => State::Users(Box::new(Shard::bootstrapped(header, bounds))),
         };
-        // After a recovery the first state stands for all before it, and the log is judged from its beginning.
+        // After a recovery, the initial state stands in for everything before it, and the log is checked from the
+        // beginning.
         Self::at(BOOTSTRAP_INDEX, term, state)
     }
 
@@ -138,7 +144,7 @@ impl ShardHistory {
         Self { state, term, first, outcomes: Vec::new(), digests }
     }
 
-    /// The last index.
+    /// Returns the index of the last log entry applied to the model.
     fn index(&self) -> LogIndex {
         LogIndex(self.first.0 + self.outcomes.len() as u64)
     }
@@ -153,7 +159,8 @@ impl ShardHistory {
         self.outcomes.get(usize::try_from(place).ok()?).map(Vec::as_slice)
     }
 
-    /// Applies the next entry of the log.
+    /// Applies the shard's next log entry, and records its outcomes and the resulting digest. Fails if the entry is out
+    /// of order.
     fn apply(
         &mut self,
         index: LogIndex,
@@ -191,19 +198,19 @@ impl State {
 }
 
 impl Model {
-    /// The shards of a newly founded cluster, with these limits for sessions.
+    /// Creates the model of a newly bootstrapped cluster with the given shard map and session limits.
     #[must_use]
     pub fn new(layout: &ShardMap, bounds: SessionBounds) -> Self {
         let shards = layout.shards.iter().map(|row| (row.shard, ShardHistory::bootstrapped(row, bounds))).collect();
         Self { shards, ..Self::default() }
     }
 
-    /// Begins a shard anew, with this first state.
+    /// Resets a shard's model to an initial state with the header `first` and no records.
     pub fn begin(&mut self, shard: ShardId, first: StateHeader, bounds: SessionBounds) {
         self.shards.insert(shard, ShardHistory::from_header(first, bounds));
     }
 
-    /// Takes one shard from another model. Gives its arc.
+    /// Moves a shard from another model into this one, and returns the shard's arc of the hash ring.
     pub fn adopt(&mut self, shard: ShardId, mut other: Self) -> Option<Arc> {
         self.shards.extend(other.shards.remove_entry(&shard));
         match &self.shards.get(&shard)?.state {
@@ -212,10 +219,11 @@ impl Model {
         }
     }
 
-    /// Applies the next entry of a shard's log.
+    /// Applies the next entry in a shard's log to the model.
     ///
     /// # Errors
-    /// If it is not the next one.
+    /// Fails if the shard is unknown, the entry's index is not the next one, or its term is lower than the previous
+    /// entry's.
     pub fn commit(
         &mut self,
         shard: ShardId,
@@ -230,7 +238,7 @@ impl Model {
         Ok(())
     }
 
-    /// Begins the shards that the last entry has split off.
+    /// Adds the child shards that the last applied entry split off from `shard` to the model.
     fn add_split_children(&mut self, shard: ShardId) {
         let Some(ShardHistory { state: State::Users(users), term, .. }) = self.shards.get_mut(&shard) else { return };
         let new = users.take_split_off();
@@ -240,7 +248,7 @@ impl Model {
         }
     }
 
-    /// Whether a shard has records that are left of one that was split off.
+    /// Checks whether a shard still has leftover records that belong to a child shard split off from it.
     #[must_use]
     pub fn has_leftovers(&self, shard: ShardId) -> bool {
         match self.shards.get(&shard).map(|history| &history.state) {
@@ -249,7 +257,7 @@ impl Model {
         }
     }
 
-    /// The header of a shard of users' keys.
+    /// Returns the state header of a data shard, or `None` for the meta shard or an unknown shard.
     #[must_use]
     pub fn header(&self, shard: ShardId) -> Option<&StateHeader> {
         match &self.shards.get(&shard)?.state {
@@ -258,12 +266,12 @@ impl Model {
         }
     }
 
-    /// Takes the effects of the commands that were committed since the last call.
+    /// Removes and returns the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
         std::mem::take(&mut self.effects)
     }
 
-    /// A key that still waits for its deadline.
+    /// Returns any key that matches `is_judged` and still has a pending expiry deadline.
     #[must_use]
     pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
         self.shards.values().find_map(|history| match &history.state {
@@ -272,7 +280,7 @@ impl Model {
         })
     }
 
-    /// All deadlines that no shard has expired yet.
+    /// Returns the pending expiry deadlines of all shards.
     #[must_use]
     pub fn deadlines(&self) -> Vec<Deadline<'_>> {
         let mut deadlines = Vec::new();
@@ -284,7 +292,8 @@ impl Model {
         deadlines
     }
 
-    /// Describes a lock that is held or listed.
+    /// Describes a transaction lock that is still held or still on a commit list, or returns `None` if there is no such
+    /// lock.
     #[must_use]
     pub fn leftover_lock(&self) -> Option<String> {
         self.shards.values().find_map(|history| match &history.state {
@@ -293,7 +302,8 @@ impl Model {
         })
     }
 
-    /// For each split, the greatest size that its shard had with the arc that was cut.
+    /// Returns, for each split, the peak size in bytes that the parent shard reached while it owned the arc that was
+    /// split.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         let sizes = self.shards.values().flat_map(|history| match &history.state {
@@ -303,10 +313,11 @@ impl Model {
         sizes.copied().collect()
     }
 
-    /// Checks a fact.
+    /// Applies a newly committed entry to the model, or compares a replica's outcomes or digest with the model,
+    /// depending on the fact.
     ///
     /// # Errors
-    /// If a replica holds another state than the model, or reports another outcome.
+    /// Fails if a replica's state or command outcomes differ from the model's.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let judged = match fact {
             Fact::FirstApplied { shard, index, term, commands, change } => {
@@ -326,25 +337,26 @@ impl Model {
         judged.map_err(|what| Violation { property: PROPERTY, what, at })
     }
 
-    /// The index after the last one that is committed.
+    /// Returns the log index that follows the shard's last committed entry.
     #[must_use]
     pub fn next(&self, shard: ShardId) -> LogIndex {
         self.shards.get(&shard).map_or(LogIndex(0), ShardHistory::index).next()
     }
 
-    /// The digest of the state at an index, if the index is committed.
+    /// Returns the expected digest of a shard's state at `index`, or `None` if the index is not committed.
     #[must_use]
     pub fn digest_at(&self, shard: ShardId, index: LogIndex) -> Option<Digest> {
         self.shards.get(&shard)?.digest_at(index)
     }
 
-    /// The outcomes of the commands at an index, if the index is committed.
+    /// Returns the expected outcomes of the commands in a shard's log entry at `index`, or `None` if the index is not
+    /// committed.
     #[must_use]
     pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
         self.shards.get(&shard)?.outcomes_at(index)
     }
 
-    /// The state of a shard of users' keys at an index, if the index is committed.
+    /// Returns the expected state of a data shard at `index`, or `None` if the index is not committed.
     #[must_use]
     pub fn state_at(&self, shard: ShardId, index: LogIndex) -> Option<EarlierState> {
         let history = self.shards.get(&shard).filter(|history| history.digest_at(index).is_some())?;
@@ -354,7 +366,7 @@ impl Model {
         }
     }
 
-    /// The digests of all states so far.
+    /// Returns the expected state digest of every shard at every committed log index.
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
         let of_shard = |(shard, history): (&ShardId, &ShardHistory)| {
@@ -366,7 +378,8 @@ impl Model {
         self.shards.iter().flat_map(of_shard).collect()
     }
 
-    /// The map of the cluster, as the meta shard's entries have made it; `None` while the cluster's level is the first.
+    /// Returns the shard map that results from the meta shard's committed entries, or `None` while the cluster is at
+    /// the first level.
     #[must_use]
     pub fn map(&self) -> Option<ShardMap> {
         match &self.shards.get(&META_SHARD)?.state {
@@ -375,7 +388,7 @@ impl Model {
         }
     }
 
-    /// The level of a shard's state.
+    /// Returns the feature level of a shard's state, or `None` if the shard is unknown.
     #[must_use]
     pub fn level(&self, shard: ShardId) -> Option<Level> {
         Some(match &self.shards.get(&shard)?.state {

@@ -1,8 +1,7 @@
-//! The sessions of one shard of the model: the outcomes that are remembered of writes, and the rules by which they are
-//! forgotten.
+//! A shard's client sessions in the reference model: the cached outcomes of writes, and the rules for evicting them.
 //!
-//! The session to forget is searched among all sessions each time. That is slower than the core's ordered lists, and
-//! harder to get wrong.
+//! Each eviction searches all sessions for its victim. That is slower than the core's ordered lists, but harder to get
+//! wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +17,22 @@ use kv_core::{
     types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 
-/// Bytes of a session's record without outcomes: its key, then index, position, floor and the number of outcomes.
+/// Size of a session's record without any outcomes, in bytes. It consists of the key, the index and position of the
+/// last use, the floor, and the outcome count.
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
 
-/// The place of a command: the index of its entry, and its position in it.
+/// A command's position in the log: the index of its entry, and its position within that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CommandPosition {
     pub(super) index: LogIndex,
     pub(super) position: u32,
 }
 
-/// The answer of a session to a write.
+/// The result of looking up a write in its session, which determines whether the write is executed.
 pub(super) enum SessionLookup {
-    /// The write is not run; this is its outcome.
+    /// The write is not executed, and has this outcome: either its cached outcome or a session error.
     Cached(CommandOutcome),
-    /// The write must be run.
+    /// The write is new and must be executed.
     Miss,
 }
 
@@ -42,12 +42,13 @@ struct Session {
     last_used: CommandPosition,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
-    /// The record that the sum contains; empty if it contains none.
+    /// The version of the session's record that is included in the shard's checksum, or empty if none is included yet.
     summed_record: Vec<u8>,
 }
 
 impl Session {
-    /// Forgets the outcomes below a floor. Returns their bytes.
+    /// Raises the session's floor (its lowest unacknowledged sequence number) and drops the outcomes below it. Returns
+    /// the number of bytes freed.
     fn raise_floor(&mut self, floor: Sequence) -> usize {
         self.floor = self.floor.max(floor);
         let kept = self.outcomes.split_off(&self.floor);
@@ -55,14 +56,14 @@ impl Session {
     }
 }
 
-/// All sessions of a shard.
+/// The client sessions of one shard in the reference model.
 #[derive(Debug)]
 pub(super) struct Sessions {
     bounds: SessionBounds,
     sessions: BTreeMap<SessionId, Session>,
     bytes: usize,
     changed: BTreeSet<SessionId>,
-    /// The records of forgotten sessions that the sum still contains.
+    /// The records of evicted sessions that must still be subtracted from the shard's checksum.
     evicted_records: Vec<(SessionId, Vec<u8>)>,
 }
 
@@ -84,7 +85,8 @@ impl Sessions {
         self.enforce_limits();
     }
 
-    /// Handles a write that arrives in a session.
+    /// Looks up a write in its session to determine whether it must be executed. Also marks the session as used and
+    /// raises its floor.
     pub(super) fn look_up(&mut self, stamp: SessionStamp, at: CommandPosition) -> SessionLookup {
         let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
             return SessionLookup::Cached(CommandOutcome::SessionExpired);
@@ -105,7 +107,7 @@ impl Sessions {
         SessionLookup::Miss
     }
 
-    /// Remembers the outcome of a write that was run.
+    /// Caches the outcome of an executed write in its session, and then enforces the session limits.
     pub(super) fn record_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let mut outcome = outcome.clone();
         if bytes_of(&outcome) > self.bounds.outcome_bytes_max {
@@ -117,7 +119,7 @@ impl Sessions {
         self.enforce_limits();
     }
 
-    /// The outcome of a transaction over shards, without a use of its session.
+    /// Looks up the outcome of a cross-shard transaction without marking its session as used.
     pub(super) fn peek(&self, stamp: SessionStamp) -> SessionLookup {
         match self.sessions.get(&stamp.session) {
             Some(session) if session.owner == stamp.user && stamp.sequence >= session.floor => {
@@ -127,7 +129,8 @@ impl Sessions {
         }
     }
 
-    /// Remembers the outcome of a transaction over shards, or drops a session that has twice its bound of outcomes.
+    /// Caches the outcome of a cross-shard transaction in its session. If the session already holds twice the maximum
+    /// number of outcomes, the session is removed instead.
     pub(super) fn record_cross_shard_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let session = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
         self.bytes -= session.raise_floor(stamp.floor);
@@ -138,8 +141,8 @@ impl Sessions {
         self.record_outcome(stamp, outcome);
     }
 
-    /// Enforces the limits. Beyond the number of sessions, whole sessions are forgotten. Beyond the number of bytes,
-    /// the previous entries of a session are forgotten first, and then the session.
+    /// Enforces the session limits. If there are too many sessions, whole sessions are evicted. If they use too many
+    /// bytes, the key entries cached in their outcomes are dropped first, and then whole sessions are evicted.
     fn enforce_limits(&mut self) {
         while self.sessions.len() > self.bounds.sessions_max {
             self.evict();
@@ -157,7 +160,7 @@ impl Sessions {
         }
     }
 
-    /// Forgets sessions until all take at most so much memory.
+    /// Evicts sessions until their estimated memory usage is at most `bytes_max`.
     pub(super) fn trim(&mut self, bytes_max: usize) {
         while self.bytes + 256 * self.count() > bytes_max {
             self.evict();
@@ -168,7 +171,7 @@ impl Sessions {
         self.sessions.contains_key(&id)
     }
 
-    /// Forgets the session that was not used for the longest time.
+    /// Evicts the least recently used session.
     fn evict(&mut self) {
         let oldest = self.sessions.iter().min_by_key(|(_, session)| session.last_used);
         self.remove(*oldest.expect("what is over its bound is not empty").0);
@@ -182,12 +185,13 @@ impl Sessions {
         self.evicted_records.push((id, session.summed_record));
     }
 
-    /// The records of all sessions as they are now.
+    /// Returns the current encoded record of every session.
     pub(super) fn records(&self) -> impl Iterator<Item = (SessionId, Vec<u8>)> + '_ {
         self.sessions.iter().map(|(id, session)| (*id, record_of(session)))
     }
 
-    /// The same sessions for a shard that is split off. Its sum has none of them yet.
+    /// Returns a copy of the sessions for the child shard of a split. None of them is included in the child's checksum
+    /// yet.
     pub(super) fn split_off(&self) -> Self {
         let uncounted =
             |(id, session): (&SessionId, &Session)| (*id, Session { summed_record: Vec::new(), ..session.clone() });
@@ -196,7 +200,7 @@ impl Sessions {
         Self { bounds: self.bounds, sessions, bytes: self.bytes, changed, evicted_records: Vec::new() }
     }
 
-    /// Updates the sum with the changes since the last call.
+    /// Updates the shard's checksum with the session changes since the last call.
     pub(super) fn count_changes(&mut self, sum: &mut RecordSum) {
         for (id, counted) in self.evicted_records.drain(..).filter(|(_, counted)| !counted.is_empty()) {
             sum.subtract(&session_key(id), &counted);
@@ -213,12 +217,13 @@ impl Sessions {
     }
 }
 
-/// The bytes that a remembered outcome takes in its session's record.
+/// Returns the size of a cached outcome within its session's record, in bytes.
 fn bytes_of(outcome: &CommandOutcome) -> usize {
     8 + outcome_record(outcome).len()
 }
 
-/// The bytes of the entries in it, which may be forgotten.
+/// Returns the number of bytes that can be freed by dropping the key entries (previous values or transaction reads)
+/// from a cached outcome.
 fn entry_bytes(outcome: &CommandOutcome) -> usize {
     let mut without = outcome.clone();
     drop_entry(&mut without);
@@ -237,7 +242,7 @@ fn drop_entry(outcome: &mut CommandOutcome) {
     }
 }
 
-/// An outcome in the record of its session: a tag, a number, and what else it has.
+/// Encodes an outcome as it is stored in a session's record: a tag, a number, and any remaining fields.
 fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
     let count = |count: usize| u32::try_from(count).expect("an outcome is short").to_le_bytes().to_vec();
     let entry = |entry: Option<&Entry>| {
@@ -267,14 +272,14 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
                 (11 + u8::from(reads.is_some()) + 128 * u8::from(topic.is_some()), revisions.len() as u64, rest)
             }
         },
-        // No other outcome is remembered.
+        // No other outcomes are cached in sessions.
         _ => (0, 0, Vec::new()),
     };
 
     [&[tag][..], &number.to_le_bytes(), &rest].concat()
 }
 
-/// The result of a command on a topic, at the end of its outcome.
+/// Encodes the result of a topic command, which is appended to its transaction's encoded outcome.
 fn topic_record(result: &TopicResult) -> Vec<u8> {
     match result {
         TopicResult::Appended(first) => [&[1][..], &first.to_le_bytes()].concat(),
@@ -296,7 +301,7 @@ fn topic_record(result: &TopicResult) -> Vec<u8> {
     }
 }
 
-/// The record of a session, as a checkpoint holds it.
+/// Encodes a session's record as it is stored in a checkpoint.
 fn record_of(session: &Session) -> Vec<u8> {
     let mut out = Vec::new();
     put_u64(&mut out, session.last_used.index.0);
@@ -311,7 +316,8 @@ fn record_of(session: &Session) -> Vec<u8> {
     out
 }
 
-/// The end of a session's record.
+/// Encodes a session's owner, which is the last field of the session's record. The field is empty if the session has no
+/// user.
 fn owner_of(owner: UserId) -> Vec<u8> {
     if owner == UserId::NOBODY { Vec::new() } else { owner.0.to_le_bytes().to_vec() }
 }

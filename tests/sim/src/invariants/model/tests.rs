@@ -1,4 +1,5 @@
-//! The model accepts a right history, and refuses each one that only a faulty replica could produce.
+//! Tests that the reference model accepts a correct history, and rejects histories that only a faulty replica could
+//! produce.
 
 use kv_core::{
     bootstrap::configuration,
@@ -22,7 +23,7 @@ fn row() -> ShardRow {
     ShardRow { shard: SHARD, arc, epoch: Epoch(1), replicas }
 }
 
-/// One shard that owns the whole ring.
+/// Returns a shard map with a single shard that owns the entire hash ring.
 pub(in crate::invariants) fn layout() -> ShardMap {
     ShardMap { shards: vec![row()], ..ShardMap::default() }
 }
@@ -76,7 +77,7 @@ fn written(revision: u64) -> CommandOutcome {
     CommandOutcome::Written { revision: Revision(revision), previous: Previous::NotAsked }
 }
 
-/// A log with commands of every kind.
+/// Returns a sample log with puts, deletes, conditional writes, retries, new sessions and a checkpoint mark.
 fn history() -> Vec<Vec<Command>> {
     let delete = |key: &str| Command::Write(Write { action: Action::Delete, ..put(key, "") });
     let only_if = |condition, write: Write| Write { condition, ..write };
@@ -94,7 +95,7 @@ fn history() -> Vec<Vec<Command>> {
     ]
 }
 
-/// The outcomes and digests of the core's own state for this log.
+/// Applies the sample log to the core's own state machine, and returns the outcomes and digest after each entry.
 fn core_results(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)> {
     let row = row();
     let header = StateHeader {
@@ -203,7 +204,7 @@ fn who_is_forgotten_is_known() {
     ];
     let good = [opened(1), opened(2), written(1), opened(3), written(2), CommandOutcome::SessionExpired];
     assert_eq!(verdict_within(bounds, &[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
-    // The session that was just used was forgotten instead.
+    // Here the most recently used session was evicted instead.
     let bad = [opened(1), opened(2), written(1), opened(3), CommandOutcome::SessionExpired, written(2)];
     verdict_within(bounds, &[first_applied(2, &commands), outcome(2, &bad)]).unwrap_err();
 }
@@ -212,7 +213,7 @@ fn who_is_forgotten_is_known() {
 fn a_state_that_all_replicas_forget_alike_is_bad() {
     let told = core_results(BOUNDS);
     let mut forgotten = facts(&told);
-    // All replicas hold the state of one entry before.
+    // All replicas have the state from one entry earlier.
     forgotten.push(held(9, told[6].1));
     verdict(&forgotten).unwrap_err();
 }

@@ -1,4 +1,4 @@
-//! Election safety (Raft 5.2): at most one replica leads a shard in a term.
+//! Election safety (Raft 5.2): each shard has at most one leader per term.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation, ReplicaView, Role};
 
-/// The leader of each shard in each term.
+/// Checks Raft's election safety by tracking the leader of each shard in each term.
 #[derive(Debug, Default)]
 pub struct ElectionSafety {
     leaders: BTreeMap<(ShardId, Term), ReplicaLocation>,
 }
 
 impl ElectionSafety {
-    /// Checks a fact.
+    /// Checks a fact for a violation of election safety.
     ///
     /// # Errors
-    /// If a second replica leads in a term.
+    /// Fails if a second replica becomes leader of a shard in the same term.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let (place, term) = match fact {
             Fact::BecameLeader { place, term, .. } => (*place, *term),

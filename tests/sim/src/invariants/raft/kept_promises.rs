@@ -1,11 +1,11 @@
-//! Persistent state (Raft figure 2): every promise that a replica has sent in a message survives every crash that the
-//! disk survives.
+//! Persistent state (Raft figure 2): every term, vote and acknowledgement that a replica sent in a message survives any
+//! crash that its disk survives.
 //!
-//! A replica that has sent a message of some term returns in that term or a later one. It votes once per term, whatever
-//! happened in between. An entry that it has acknowledged is still there after a start, unless a leader of a later term
-//! had overwritten it before.
+//! A replica that sent a message in some term restarts in that term or a later one. It votes at most once per term,
+//! even across restarts. An entry that it acknowledged is still present after a restart, unless a leader from a later
+//! term overwrote it first.
 //!
-//! A replica that was removed from its node for good never comes back.
+//! A replica that was permanently removed from its node never comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation};
 
-/// The promises of each replica.
+/// Checks that the terms, votes and acknowledgements that each replica sent survive its restarts.
 #[derive(Debug, Default)]
 pub struct KeptPromises {
     promises: BTreeMap<ReplicaLocation, PromisedState>,
@@ -25,17 +25,17 @@ pub struct KeptPromises {
 #[derive(Debug, Default)]
 struct PromisedState {
     term: Term,
-    /// The index up to which the replica has acknowledged its leader's log. An overwritten entry lowers it.
+    /// The index up to which the replica acknowledged its leader's log. It is lowered when an entry is overwritten.
     accepted: LogIndex,
-    /// The newest term among the entries that were handed to its disk.
+    /// The highest term of any entry that the replica submitted to its disk.
     appended: Term,
 }
 
 impl KeptPromises {
-    /// Checks a fact.
+    /// Checks a fact against the terms, votes and acknowledgements that the replica sent earlier.
     ///
     /// # Errors
-    /// If a promise is broken.
+    /// Fails if the replica lost or contradicted any of them, or came back after it was removed.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let what = match fact {
             Fact::Promised { place, term, vote, accepted } => self.promise(*place, *term, *vote, *accepted),
@@ -58,8 +58,8 @@ impl KeptPromises {
                 None
             }
             Fact::Appended { place, entry } => {
-                // The entry is new or already there. If it replaces another one, all entries behind that are gone too.
-                // The disk is certain to hold the new entry only when the next promise is sent.
+                // The entry is either new or already present. If it replaces another entry, all later entries are gone
+                // too. The new entry is only guaranteed to be on disk once the next acknowledgement is sent.
                 self.lower_accepted(*place, LogIndex(entry.index.0.saturating_sub(1)));
                 let said = self.promises.entry(*place).or_default();
                 said.appended = said.appended.max(entry.term);
@@ -83,8 +83,8 @@ impl KeptPromises {
             return Some(format!("{place} speaks in term {term} after it spoke in term {}", said.term));
         }
         said.term = term;
-        // An answer to an earlier leader may be sent together with the effects of a later leader's overwriting. It was
-        // true when it was made.
+        // A response to an earlier leader can be sent after a later leader overwrote those entries. It was correct when
+        // it was created.
         if term >= said.appended {
             said.accepted = said.accepted.max(accepted.unwrap_or_default());
         }
@@ -146,9 +146,10 @@ mod tests {
             appended(1, 2, 2, 20),
             appended(1, 3, 2, 30),
             accepted(2, 3),
-            // A leader of term 3 overwrites index 3; the crash comes before that is synced.
+            // The leader of term 3 overwrites index 3, and the replica crashes before that is synced.
             appended(1, 3, 3, 31),
-            // The answer to the leader of term 2 was on its way, and leaves with the one to the leader of term 3.
+            // The response to the leader of term 2 was still queued, and is sent together with the response to the
+            // leader of term 3.
             accepted(2, 4),
             started(1, 2, Some(2), 1, &[mark(2, 2, 20)]),
             voted(4, 3),

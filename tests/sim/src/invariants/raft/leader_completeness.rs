@@ -1,10 +1,10 @@
-//! Leader completeness (Raft 5.4.3): a leader holds every entry that was committed in an earlier term, and no replica
+//! Leader completeness (Raft 5.4.3): a leader has every entry that was committed in an earlier term, and no replica
 //! drops an entry that it knows to be committed.
 //!
-//! An entry of an earlier term may be committed in a later one, and only leaders after that must hold it. A replica
-//! that wins an old term late need not. An entry was committed at the latest in the term in which a replica learned of
-//! it, so leaders of later terms must hold it. Because of log matching it is enough to check the last such entry of
-//! each term.
+//! An entry from an earlier term can be committed in a later term, and only leaders after that later term must have it.
+//! A replica that belatedly wins an old term need not. An entry was committed no later than the term in which a replica
+//! learned of the commit, so leaders of all later terms must have it. Because of log matching, it is enough to check
+//! the last such entry of each term.
 
 use std::collections::BTreeMap;
 
@@ -16,20 +16,22 @@ use crate::invariants::facts::{
     logs::{Log, Logs},
 };
 
-/// The committed entries, and the replicas that know of them.
+/// Checks Raft's leader completeness by tracking the committed entries and each replica's commit index.
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {
     logs: Logs,
-    /// For each term, the last index that was committed in it or before, with the term of the entry itself.
+    /// For each shard and term, the index and term of the last entry known to have been committed in that term or
+    /// earlier.
     committed: BTreeMap<(ShardId, Term), (LogIndex, Term)>,
     known: BTreeMap<ReplicaLocation, LogIndex>,
 }
 
 impl LeaderCompleteness {
-    /// Checks a fact.
+    /// Checks a fact for a violation of leader completeness.
     ///
     /// # Errors
-    /// If a leader lacks a committed entry, or one is overwritten or committed twice.
+    /// Fails if a leader is missing a committed entry, a committed entry is overwritten, or conflicting entries are
+    /// committed.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Violation { property: "leader completeness", what, at };
         if let Fact::Appended { place, entry } = fact
@@ -61,7 +63,7 @@ impl LeaderCompleteness {
             return Err(format!("{place} says that {index} is committed, but holds only up to {}", log.last_index()));
         };
 
-        // Entries of a later term all have higher indexes than those of an earlier one.
+        // Entries from a later term always have higher indexes than entries from an earlier term.
         for (other, other_term) in self.before(place.shard, Term(u64::MAX)) {
             if (*other_term > term && *other <= index) || (*other_term < term && *other >= index) {
                 return Err(format!("{index} is committed in term {term}, but {other} in term {other_term}"));
@@ -75,7 +77,7 @@ impl LeaderCompleteness {
         Ok(())
     }
 
-    /// The entries that were certainly committed in terms before this one.
+    /// Returns the index and term of the last entry known to be committed in each term before `term`.
     fn before(&self, shard: ShardId, term: Term) -> impl Iterator<Item = &(LogIndex, Term)> {
         self.committed.range((shard, Term(0))..(shard, term)).map(|(_, last)| last)
     }
@@ -126,7 +128,7 @@ mod tests {
         let facts = [
             appended(1, 2, 5, 20),
             committed(1, 2),
-            // It won in term 4 before that, and reports it only now.
+            // This replica won term 4 earlier, but only reports it now.
             leads(3, 4, 1),
         ];
         assert_eq!(verdict(&facts), Ok(()));
@@ -138,10 +140,11 @@ mod tests {
             appended(1, 2, 2, 20),
             appended(2, 2, 2, 20),
             appended(1, 3, 5, 30),
-            // The first replica to report may know only of a part, and never says when that was committed.
+            // The first replica to report may know about only part of the committed log, and never reports when that
+            // part was committed.
             committed_in(2, 2, 5),
             committed(1, 3),
-            // This replica won in term 3 and reports it late: index 2 was committed only in term 5.
+            // This replica won term 3 and reports it late. Index 2 was only committed in term 5.
             leads(3, 3, 1),
         ];
         assert_eq!(verdict(&facts), Ok(()));

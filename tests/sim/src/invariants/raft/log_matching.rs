@@ -1,6 +1,8 @@
-//! Log matching (Raft 5.3): two logs that hold an entry of the same index and term are equal up to that entry.
+//! Log matching (Raft 5.3): if two logs contain an entry with the same index and term, they are identical up to that
+//! entry.
 //!
-//! By induction it is enough that index and term determine an entry, and that its predecessor always has the same term.
+//! By induction, it is enough to check that an index and term uniquely determine an entry's contents and the term of
+//! its predecessor.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +11,19 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, logs::Logs};
 
-/// Every entry that was ever appended.
+/// Checks Raft's log matching property by tracking every entry that was ever appended.
 #[derive(Debug, Default)]
 pub struct LogMatching {
     logs: Logs,
-    /// For each entry, its hash and the term of its predecessor.
+    /// For each log entry, its content hash and the term of the preceding entry.
     entries: BTreeMap<(ShardId, LogIndex, Term), (u64, Option<Term>)>,
 }
 
 impl LogMatching {
-    /// Checks a fact.
+    /// Checks a fact for a violation of log matching.
     ///
     /// # Errors
-    /// If two logs differ at or before an entry that both hold, or a log has a gap.
+    /// Fails if two logs differ at or before an entry with the same index and term, or if a log has a gap.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Violation { property: "log matching", what, at };
         self.logs.observe(fact).map_err(violation)?;
@@ -43,7 +45,7 @@ impl LogMatching {
         Err(violation(format!("{place} holds the entry at {index} of term {term} {difference} another log")))
     }
 
-    /// Checks that the entries recovered from a disk were once appended, in the same order.
+    /// Checks that the entries recovered from a disk were previously appended, in the same order.
     fn recover(&self, place: ReplicaLocation, boundary_term: Term, entries: &[EntryFingerprint]) -> Result<(), String> {
         let mut before = boundary_term;
         for entry in entries {
@@ -78,7 +80,7 @@ mod tests {
             appended(2, 4, 3, 41),
             appended(1, 3, 3, 31),
             appended(1, 4, 3, 41),
-            // The crash comes before the overwriting is synced.
+            // The replica crashes before the overwrite is synced.
             started(1, 3, None, 2, &[mark(2, 2, 20), mark(3, 2, 30)]),
             appended(1, 3, 3, 31),
             appended(1, 4, 3, 41),
@@ -97,7 +99,7 @@ mod tests {
             appended(1, 2, 2, 20),
             appended(2, 2, 3, 21),
             appended(2, 3, 3, 31),
-            // Index 2 keeps the entry of term 2.
+            // This replica still has the entry from term 2 at index 2.
             appended(1, 3, 3, 31),
         ];
         assert!(verdict(&facts).unwrap_err().what.contains("after another entry"));

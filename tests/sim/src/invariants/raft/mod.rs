@@ -1,4 +1,4 @@
-//! The safety properties of Raft, and that replicas of a group hold the same state.
+//! Checkers for Raft's safety properties, and for all replicas of a group having the same state.
 
 pub mod election_safety;
 pub mod kept_promises;

@@ -1,6 +1,6 @@
-//! Monotonic state (Raft 5.1 and figure 2): the term of a replica never goes back, and it votes once per term. While
-//! its process runs, its commit and applied indexes never go back either, unless it gives up its state. It applies only
-//! committed entries.
+//! Monotonic state (Raft 5.1 and figure 2): a replica's term never decreases, and it votes at most once per term. While
+//! its process is running, its commit and applied indexes never decrease either, unless it drops its state. It only
+//! applies committed entries.
 //!
 //! `kept_promises` checks the state that must survive a crash.
 
@@ -11,17 +11,19 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation, ReplicaView};
 
-/// The last view of each replica since its start.
+/// Checks that a running replica's term, commit index and applied index never decrease, by tracking its latest view
+/// since it started.
 #[derive(Debug, Default)]
 pub struct Monotonic {
     last: BTreeMap<ReplicaLocation, ReplicaView>,
 }
 
 impl Monotonic {
-    /// Checks a fact.
+    /// Checks a fact for a violation of monotonicity.
     ///
     /// # Errors
-    /// If a value went back.
+    /// Fails if a term or index decreased, a vote changed within a term, or a replica's applied, commit and last
+    /// indexes are out of order.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         match fact {
             Fact::Started { place, .. } | Fact::NotFound { place } => {

@@ -1,8 +1,8 @@
-//! The same state at a mark (ours): a checkpoint that leaves a node is held by a majority of its shard, or by all
-//! voters that have a state. A replica
-//! discards its state only if a majority of other replicas holds another one at the same index.
+//! Same state at a checkpoint mark (specific to kv): a checkpoint is only sent to another node if a quorum of its shard
+//! has the same state, or all voters that have any state do. A replica only discards its state if a quorum of other
+//! replicas has a different state at the same index.
 //!
-//! The model checks that replicas which were not altered hold the right state.
+//! The model separately checks that replicas have the correct state, unless the simulator corrupted it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,30 +14,31 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation, groups::ConfigurationHistory};
 
-/// The replicas that held each digest at an index.
+/// Checks that checkpoints are only sent or discarded with a quorum's support, by tracking which replicas had each
+/// digest at each log index.
 #[derive(Debug, Default)]
 pub struct SameStateAtMark {
     groups: ConfigurationHistory,
     held: BTreeMap<(ShardId, LogIndex), BTreeMap<Digest, BTreeSet<ReplicaId>>>,
-    /// The last digest that a replica held there. It may have held another state before: the right one, whose files then
-    /// rotted.
+    /// The latest digest that each replica had at each log index. The replica may have had a different digest there
+    /// earlier, for example the correct one before its files were corrupted.
     last: BTreeMap<(LogIndex, ReplicaId), Digest>,
-    /// Replicas that have lost their state, and have held no checkpoint since.
+    /// The replicas that lost their state and have not had a checkpoint since.
     stateless: BTreeSet<ReplicaId>,
 }
 
 impl SameStateAtMark {
-    /// The check for a cluster that is founded with this layout.
+    /// Creates the checker for a cluster that is bootstrapped with the given shard map.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
         Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
-    /// Checks a fact.
+    /// Checks that a fact about offering or discarding a checkpoint is backed by a quorum.
     ///
     /// # Errors
-    /// If a checkpoint leaves its node without a majority that holds it, or a state is discarded without a majority
-    /// against it.
+    /// Fails if a replica offers a checkpoint that is not confirmed by its peers, or discards its state although no
+    /// quorum has a different one.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "the same state at a mark", what, at });
         self.groups.observe(fact);
@@ -84,8 +85,8 @@ impl SameStateAtMark {
         }
     }
 
-    /// Whether this holds for a majority of the voters at an index, or of those at any time since. A mark is judged by
-    /// the configuration in force at that moment.
+    /// Checks whether `predicate` holds for a quorum of the configuration at `index`, or of any later configuration.
+    /// Replicas evaluate a checkpoint mark using whichever configuration is in effect at the time.
     fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, predicate: impl Fn(ReplicaId) -> bool) -> bool {
         self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&predicate))
     }

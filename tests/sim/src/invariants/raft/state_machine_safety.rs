@@ -1,4 +1,4 @@
-//! State-machine safety (Raft 5.4.3): all replicas apply the same entry at an index, with the same outcome, and each
+//! State machine safety (Raft 5.4.3): all replicas apply the same entry at each index, with the same outcome, and each
 //! replica applies all entries in order.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,8 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{AppliedCommand, EntryFingerprint, Fact, ReplicaLocation};
 
-/// The entry that was applied first at each index, and the last index of each replica.
+/// Checks Raft's state machine safety by tracking the first entry applied at each index, and each replica's applied
+/// index.
 #[derive(Debug, Default)]
 pub struct StateMachineSafety {
     applied: BTreeMap<(ShardId, LogIndex), FirstApplication>,
@@ -23,10 +24,11 @@ struct FirstApplication {
 }
 
 impl StateMachineSafety {
-    /// Checks a fact.
+    /// Checks a fact for a violation of state machine safety.
     ///
     /// # Errors
-    /// If a replica applies another entry than the others, with another outcome, or out of order.
+    /// Fails if a replica applies entries out of order, or applies a different entry or gets a different outcome than
+    /// other replicas.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Violation { property: "state-machine safety", what, at };
         match fact {
@@ -50,7 +52,8 @@ impl StateMachineSafety {
         }
     }
 
-    /// After a start or the loss of its state, a replica may begin at any index: that of its checkpoint.
+    /// Checks that a replica applies consecutive log indexes. After a restart or the loss of its state, it can resume
+    /// at any index, because it continues from its checkpoint.
     fn check_order(&mut self, place: ReplicaLocation, index: LogIndex) -> Result<(), String> {
         match self.last.insert(place, index) {
             Some(last) if last.next() != index => Err(format!("{place} applied {index} after {last}")),

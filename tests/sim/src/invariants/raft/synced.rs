@@ -1,12 +1,12 @@
-//! Synced before it counts: committed entries are on the disks of a majority, and a replica sends no vote and no
-//! acknowledgement before its disk holds them (Raft figure 2, persistent state; thesis 10.2.1 for leaders that write
-//! while they send).
+//! Sync before acknowledging: committed entries are on the disks of a quorum, and a replica only sends a vote or
+//! acknowledgement after it is on disk. See Raft figure 2 (persistent state), and section 10.2.1 of the Raft thesis for
+//! leaders that write and send in parallel.
 //!
-//! The other properties notice a premature promise only if a crash happens at just that moment. This one notices every
-//! such promise. The majority is taken among the voters at that time, in a joint configuration among those of each half,
-//! and a voter counts if its disk *ever* held the entry. Other properties cover later losses of disks.
+//! Other properties only detect a premature vote or acknowledgement if a crash happens at just the right time. This
+//! property detects every occurrence. The quorum is taken from the voters at that time, or from each half of a joint
+//! configuration. A voter counts if its disk *ever* had the entry, since other properties cover later disk losses.
 //!
-//! *Left out*: whether a disk that reports a sync has really synced.
+//! *Not checked*: whether a disk that reports a successful sync really made the data durable.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Fact, ReplicaLocation, SyncedRecord, groups::ConfigurationHistory};
 
-/// The synced contents of all disks.
+/// Checks that votes, acknowledgements and commits are backed by synced data, by tracking the synced contents of every
+/// replica's disk.
 #[derive(Debug, Default)]
 pub struct SyncChecker {
     groups: ConfigurationHistory,
@@ -26,41 +27,42 @@ pub struct SyncChecker {
     shards: BTreeMap<ShardId, Shard>,
 }
 
-/// The synced contents of a replica's disk.
+/// The Raft state that a replica has synced to its disk.
 #[derive(Debug, Default)]
 struct Disk {
     term: Term,
     vote: Option<ReplicaId>,
-    /// The last index of its log.
+    /// The last index of the replica's synced log.
     last: LogIndex,
-    /// The index up to which the replica has a state instead of entries.
+    /// The log's truncation point, up to which the replica has a checkpoint instead of entries.
     boundary_index: LogIndex,
 }
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// The committed index; entries up to it were checked.
+    /// The shard's commit index. All entries up to it were already checked.
     committed: LogIndex,
-    /// For the entries above it: the replicas whose disks have ever held the entry.
+    /// For each entry above the commit index, the replicas that ever synced it to disk.
     holders: BTreeMap<(LogIndex, Term), Vec<ReplicaId>>,
 }
 
 impl SyncChecker {
-    /// The check for a cluster that is founded with this layout.
+    /// Creates the checker for a cluster that is bootstrapped with the given shard map.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
         Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
-    /// Checks a fact.
+    /// Records synced data, or checks that a vote, acknowledgement or commit is backed by it, depending on the fact.
     ///
     /// # Errors
-    /// If something counts before it is synced.
+    /// Fails if a vote or acknowledgement is sent before it is synced, or an entry is committed before a quorum synced
+    /// it.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         self.groups.observe(fact);
         let what = match fact {
             Fact::Started { place, term, vote, boundary, entries, .. } => {
-                // A shard is founded with the state at its boundary, which counts as committed.
+                // A shard is bootstrapped with the state at its log's truncation point, which counts as committed.
                 let initial_shard = || Shard { committed: boundary.0, ..Shard::default() };
                 self.shards.entry(place.shard).or_insert_with(initial_shard);
                 let last = entries.last().map_or(boundary.0, |entry| entry.index);
@@ -122,9 +124,9 @@ impl SyncChecker {
                 disk.term, disk.vote
             ));
         }
-        // An answer to an earlier leader may be sent after a later leader has begun to overwrite, before or after its
-        // entries are written. It can't count: a later leader without these entries was elected by a majority that will
-        // never hold them.
+        // A response to an earlier leader can be sent after a later leader started to overwrite the log, either before
+        // or after the new entries are written. It can't contribute to a commit: a later leader without these entries
+        // was elected by a quorum that will never have them.
         let accepted = accepted.filter(|_| term >= disk.term)?;
         (accepted > disk.last.max(disk.boundary_index))
             .then(|| format!("{place} says to hold its log up to {accepted}, and its disk has it up to {}", disk.last))
@@ -204,7 +206,7 @@ mod tests {
     fn what_a_majority_has_synced_is_good() {
         let facts = vec![synced(1, &[entry(2, 2)]), synced(3, &[entry(2, 2), entry(3, 2)]), committed(2, 2)];
         assert_eq!(verdict(&all(std::slice::from_ref(&facts))), Ok(()));
-        // Entries that a disk loses later, or that were committed already, make no difference.
+        // It makes no difference if a disk loses entries later, or if they were already committed.
         let again = vec![started(3, 2, None, 1, &[]), committed(3, 2)];
         assert_eq!(verdict(&all(&[facts, again])), Ok(()));
         let installed = vec![
@@ -236,7 +238,7 @@ mod tests {
     fn who_votes_follows_from_the_configuration() {
         let moved = vec![configured(2, &[1, 4, 5]), synced(1, &[entry(3, 2), entry(4, 2)])];
         let by_former_voters = vec![synced(2, &[entry(3, 2), entry(4, 2)])];
-        // The leader may have committed the next entry before it heard that the change was committed.
+        // The leader may have committed the next entry before it learned that the configuration change was committed.
         assert_eq!(verdict(&all(&[moved.clone(), by_former_voters.clone(), vec![committed(1, 3)]])), Ok(()));
         let again = vec![configured(3, &[1, 4, 6]), committed(1, 4)];
         assert!(verdict(&all(&[moved.clone(), by_former_voters, again])).is_err());
@@ -247,8 +249,8 @@ mod tests {
     fn an_acknowledgement_before_the_sync_is_bad() {
         assert_eq!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 2)]])), Ok(()));
         assert!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 3)]])).is_err());
-        // An answer to an earlier leader that is sent during a later one's overwriting means nothing; one to the later
-        // leader does.
+        // A response to an earlier leader is ignored if it is sent while a later leader overwrites the log. A response
+        // to the later leader is checked.
         let overwritten = synced(2, &[hard_state(3, 1), entry(2, 3)]);
         assert_eq!(verdict(&all(&[vec![overwritten.clone(), accepts(2, 2, 5), accepts(2, 3, 2)]])), Ok(()));
         assert!(verdict(&all(&[vec![overwritten, accepts(2, 3, 3)]])).is_err());

@@ -1,9 +1,9 @@
-//! Acknowledged writes are present (ours): at the end, every key holds the last write that was acknowledged, or a later
-//! one.
+//! Acknowledged writes are present (specific to kv): at the end of the run, every key has its last acknowledged write
+//! or a later one.
 //!
-//! This follows from linearizability too. It has a check of its own because it is the promise that users ask for first,
-//! and because the check is too simple to be wrong: it compares the final read of each key with the highest revision
-//! that any client was told.
+//! Linearizability already implies this. It has its own checker because it is the guarantee that users care about most,
+//! and because the check is too simple to get wrong: it compares the final read of each key with the highest revision
+//! that any client received.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +13,20 @@ use kv_judge::{
     history::{Answer, Call, Consistency, History, Moment, Name, ObservedEntry, Operation, Previous},
 };
 
-/// The last known state of a key, according to the answers before the final reads.
+/// The latest state of a key that any client observed in a response.
 #[derive(Default)]
 struct KnownKeyState {
     revision: Revision,
-    /// The value at that revision; `None` if that was a delete.
+    /// The value at `revision`, or `None` if that revision deleted the key.
     value: Option<Name>,
     may_be_deleted: bool,
 }
 
-/// Checks a history in which the operations from the event `final_reads_from` on include a final read of each key.
+/// Checks that no acknowledged write is lost at the end of a history. The operations from event `final_reads_from`
+/// onwards must include a final read of each key.
 ///
 /// # Errors
-/// If a written key is not read at the end, or lacks an acknowledged write.
+/// Fails if a written key has no final read, or if its final read is missing an acknowledged write.
 pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> {
     let mut keys: BTreeMap<&Name, KnownKeyState> = BTreeMap::new();
     for operation in history.operations() {

@@ -1,4 +1,4 @@
-//! The partitions in a backup. A restored topic goes on from these keys alone.
+//! Checks the topic partitions in a backup. A restored topic must be able to resume from these keys alone.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::{
     restore::{ExpectedDeliveries, RestoredPartition},
 };
 
-/// The keys of one partition. A record that is missing or does not decode is `None`.
+/// The decoded keys of one topic partition in a backup. A record that is missing or can't be decoded is `None`.
 #[derive(Debug, Default)]
 struct PartitionKeys<'a> {
     head: Option<Head>,
@@ -25,11 +25,11 @@ struct PartitionKeys<'a> {
     timers: Vec<Timer>,
 }
 
-/// Judges the entries of a backup.
+/// Checks that each topic partition in a backup is consistent and can be restored.
 ///
 /// # Errors
-/// If a head names other messages than are there, or a group is unknown to its head or ahead of it. If a partition
-/// does not deliver its messages after a restore.
+/// Fails if a partition's head record doesn't match its stored messages, or if a consumer group is unknown to the head
+/// or ahead of it. Also fails if the partition doesn't deliver its messages after a restore.
 pub fn judge_backup(entries: &[(Key, Entry)]) -> CheckResult {
     let mut partitions = BTreeMap::<Partition, PartitionKeys<'_>>::new();
     for (key, entry) in entries {

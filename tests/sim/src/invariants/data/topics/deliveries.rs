@@ -1,4 +1,4 @@
-//! The state of each message that one group has been given.
+//! Tracks the delivery state of each message for one consumer group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,49 +12,54 @@ use kv_core::{
 
 use super::{CheckResult, CommandTimes, FAIR, IN_ORDER, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, ensure};
 
-/// The messages that a group has been given.
+/// The checker's model of the messages that were delivered to one consumer group.
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
-    /// No offset from here on was delivered.
+    /// The offset of the next new message. No message at or after this offset was delivered.
     next: u64,
-    /// By their offsets. The group has settled those below `next` that are not here.
+    /// The state of each unsettled message, by offset. The group has settled every offset below `next` that is not in
+    /// this map.
     states: BTreeMap<u64, DeliveryState>,
     pub(super) prefers_new_message: bool,
-    /// The offsets that had a timer at a rewind. Each may come once more than its state says.
+    /// The offsets that had a pending retry timer when the group was rewound. Each can be delivered one more time than
+    /// its state implies.
     rewound: BTreeSet<u64>,
 }
 
-/// The options of a partition, and the offsets that its groups must get.
+/// The inputs that determine what a consumer group may claim: the partition's options, and the offsets that its groups
+/// must receive.
 #[derive(Clone, Copy)]
 pub(super) struct Rules<'a> {
     pub(super) listed: &'a BTreeSet<u64>,
     pub(super) attempts_max: u32,
     pub(super) tuning: Tuning,
     pub(super) is_ordered: bool,
-    /// Whether a claim gets no new message for now.
+    /// Whether new messages are temporarily withheld from claims, because the shard is searching for parked messages.
     pub(super) is_searching: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum DeliveryState {
     Open(OpenDelivery),
-    /// It waits in a timer, or in the return queue.
+    /// The message is waiting to be retried, either in a timer or in the group's return queue.
     AwaitingRetry(OpenDelivery),
     Dead,
 }
 
-/// The claim with this token has the message, or a consumer has given it back.
+/// An unsettled delivery of a message. It is held by the claim with `token`, or has no token if it was handed back for
+/// redelivery.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenDelivery {
     token: Option<u64>,
     attempts: u32,
     hidden: HiddenPeriod,
-    /// The time at which it has come back from a timer.
+    /// The shard time at which the message returned from a retry timer.
     returned: LogTime,
 }
 
 impl OpenDelivery {
-    /// It is 0 for a message that was given back untried.
+    /// Returns the shard time at which the message is due for redelivery. This is 0 for a message that was released
+    /// without being attempted.
     fn due(&self) -> LogTime {
         self.returned.max(self.hidden.end())
     }
@@ -68,13 +73,13 @@ impl OpenDelivery {
     }
 }
 
-/// The time in which no claim may get a message.
+/// A period during which no consumer may claim a message, such as a visibility timeout or a retry delay.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HiddenPeriod {
     since: LogTime,
     pub(super) called_micros: u64,
     pub(super) micros: u64,
-    /// Whether it has begun at a level at which the shard must keep its time running.
+    /// Whether the period started at a cluster level that requires the shard to keep its clock running.
     needs_clock: bool,
 }
 
@@ -92,19 +97,21 @@ impl HiddenPeriod {
         times.shard >= self.end()
     }
 
-    /// Whether it is over by the shard's clock, and by simulated time as far as the clocks of the run allow.
+    /// Checks whether the period has elapsed both on the shard's clock and in simulated time, allowing for the run's
+    /// clock rates and jumps.
     pub(super) fn has_passed(self, times: &CommandTimes<'_>) -> bool {
         self.is_over(times)
             && times.expiry.elapsed_micros_max(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
     }
 }
 
-/// The two messages that a claim can take next, each with the number of that attempt.
+/// The retry and the new message that a claim could take next, each as (offset, attempt number).
 #[derive(Debug)]
 struct ClaimCandidates {
     retry: Option<(u64, u32)>,
     new: Option<(u64, u32)>,
-    /// Whether the two take turns.
+    /// Whether the retry and the new message compete, in which case claims must alternate between retries and new
+    /// messages.
     compete: bool,
 }
 
@@ -113,7 +120,8 @@ impl Deliveries {
         offset < self.next && !self.states.contains_key(&offset)
     }
 
-    /// Whether the head need not name a message for this group.
+    /// Checks whether the partition's head can omit a message as far as this group is concerned, because the group
+    /// settled it or it is waiting in a retry timer or the return queue.
     pub(super) fn can_do_without(&self, offset: u64) -> bool {
         offset < self.next && matches!(self.states.get(&offset), None | Some(DeliveryState::AwaitingRetry(_)))
     }
@@ -126,17 +134,17 @@ impl Deliveries {
         matches!(self.states.get(&offset), Some(DeliveryState::AwaitingRetry(_)))
     }
 
-    /// The offsets that must have a timer, or an entry in the return queue.
+    /// Returns the offsets that must have a retry timer or an entry in the group's return queue.
     pub(super) fn awaiting_retry(&self) -> impl Iterator<Item = u64> {
         self.states.keys().copied().filter(|offset| self.is_awaiting_retry(*offset) && !self.rewound.contains(offset))
     }
 
-    /// Whether a settlement names the last delivery of its message, and that has not ended.
+    /// Checks whether `token` identifies the message's latest delivery, and that delivery is still unsettled.
     pub(super) fn is_held(&self, offset: u64, token: u64) -> bool {
         matches!(self.states.get(&offset), Some(DeliveryState::Open(open)) if open.token == Some(token))
     }
 
-    /// The longest time, in microseconds, for which one of its messages is hidden.
+    /// Returns the longest visibility timeout or retry delay among the group's unsettled messages, in microseconds.
     pub(super) fn longest_wait(&self) -> u64 {
         let hidden = |state: &DeliveryState| {
             if let DeliveryState::Open(open) | DeliveryState::AwaitingRetry(open) = state {
@@ -148,7 +156,8 @@ impl Deliveries {
         self.states.values().map(hidden).max().unwrap_or(0)
     }
 
-    /// A pending delivery that would come late if the shard's time began anew at a restart.
+    /// Returns the offset of a pending delivery that would be redelivered late if the shard's clock were reset by a
+    /// restart, if there is one.
     pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &CommandTimes<'_>) -> Option<u64> {
         let waits = |open: &OpenDelivery| open.hidden.needs_clock && !open.hidden.is_over(times);
         self.open().find(|(offset, open)| waits(open) && listed.contains(offset)).map(|(offset, _)| offset)
@@ -164,7 +173,8 @@ impl Deliveries {
         (self.states.values().filter(|state| matches!(state, DeliveryState::Dead)).count() as u64) < DEAD_MAX
     }
 
-    /// Forgets the messages that are gone, unless a consumer has them and places are plenty.
+    /// Discards the state of messages that were dropped from the partition, except for those awaiting a retry. A
+    /// delivery that a consumer still holds is also kept, unless the group has too many pending deliveries.
     pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             DeliveryState::Open(open) if open.is_running(times) => true,
@@ -181,7 +191,8 @@ impl Deliveries {
         claimed.deliveries.iter().any(|(offset, _)| *offset >= self.next)
     }
 
-    /// Demands that a claim has got the messages that were next, and as many as it could.
+    /// Checks that a claim returned the messages that were next in line, and as many as it could, and records the
+    /// deliveries.
     pub(super) fn claimed(
         &mut self,
         claimed: &Claimed,
@@ -281,7 +292,8 @@ impl Deliveries {
         ClaimCandidates { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
     }
 
-    /// If all places are taken, the idle delivery that is due last leaves for a new message.
+    /// If the group's pending list is full, frees a slot for a new message by moving the idle delivery that is due last
+    /// to a retry timer.
     fn evict_idle_delivery(&mut self, times: &CommandTimes<'_>) {
         let idle = self.open().filter(|(_, open)| !open.is_running(times));
         if self.open().count() >= PENDING_MAX
@@ -300,7 +312,8 @@ impl Deliveries {
         }
     }
 
-    /// Takes a verdict on a delivery that a rewind of an ordered group has overtaken, and returns whether it is one.
+    /// Applies an acknowledgement to a delivery that was in progress when its ordered group was rewound. Returns
+    /// `false` if `token` doesn't identify such a delivery.
     fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &CommandTimes<'_>) -> bool {
         let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
         let Some((offset, &open)) = found else { return false };
@@ -308,7 +321,7 @@ impl Deliveries {
             Verdict::Extend(time) => self
                 .states
                 .insert(offset, DeliveryState::Open(OpenDelivery { hidden: HiddenPeriod::new(time, times), ..open })),
-            // The group has skipped the message since.
+            // The group has since skipped past the message.
             _ if self.next > offset + 1 => self.states.remove(&offset),
             _ => self.states.insert(offset, DeliveryState::Open(OpenDelivery::default())),
         };
@@ -366,7 +379,8 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Gives the dead ones among these offsets new attempts, or settles them.
+    /// Resolves the dead-lettered messages among `offsets`. They get a fresh set of attempts if `retries` is set, and
+    /// are settled otherwise.
     pub(super) fn resolve_dead(&mut self, offsets: &[u64], retries: bool) {
         for &offset in offsets {
             match self.is_dead(offset) {
@@ -389,7 +403,7 @@ impl Deliveries {
             self.rewound.insert(offset);
         }
 
-        // In an ordered group, the first message to come waits for the end of a delivery that runs.
+        // In an ordered group, the first redelivered message must wait until the delivery in progress finishes.
         if let Some((at, open)) = running
             && rules.is_ordered
             && times.lists_retries
@@ -400,7 +414,8 @@ impl Deliveries {
         }
     }
 
-    /// Retries in timers stay. One from before a rewind may have ended unseen, so it is no longer owed.
+    /// Advances the group to offset `end`. Retries that are waiting in timers are kept, except for those from before a
+    /// rewind: they may have finished unobserved, so they are no longer required.
     pub(super) fn skip(&mut self, end: u64, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,
@@ -411,17 +426,19 @@ impl Deliveries {
         self.next = self.next.max(end);
     }
 
-    /// An operator has deleted a retry.
+    /// Records that an operator deleted the pending retry of a message.
     pub(super) fn cancel(&mut self, offset: u64) {
         if self.is_awaiting_retry(offset) {
             self.states.remove(&offset);
         }
     }
 
-    /// A command has taken a retry of this offset out of the return queue, while another one still waits.
+    /// Records that a command took a retry from the return queue while another retry of the same offset is still
+    /// waiting.
     ///
-    /// After a rewind, one command can send a failed delivery to a timer and bring back the older retry. The record then
-    /// names the offset before and after, so [`Self::written`] alone would not see that the delivery has left.
+    /// After a rewind, a single command can move a failed delivery to a timer and bring back the older retry. The
+    /// group's record then lists the offset both before and after the command, so [`Self::written`] alone would miss
+    /// that the delivery was moved.
     pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &CommandTimes<'_>) {
         let Retry { offset, attempts, .. } = *retry;
         if let Some(&DeliveryState::Open(open)) = self.states.get(&offset)
@@ -433,8 +450,9 @@ impl Deliveries {
         }
     }
 
-    /// Takes the group's new record. The shard chooses which retries wait in timers, and the judge only demands that it
-    /// sends no running delivery there, and that none comes back early or unknown.
+    /// Checks a newly written group record and updates the delivery states to match. The shard is free to choose which
+    /// retries wait in timers. The checker only requires that no delivery in progress is moved to a timer, and that no
+    /// retry returns early or unexpectedly.
     pub(super) fn written(
         &mut self,
         record: &Group,

@@ -1,4 +1,5 @@
-//! The messages of one partition: which were published, which are stored, and why the others could go.
+//! Tracks the messages of one topic partition: which were published, which are still stored, and whether each deletion
+//! was justified.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,69 +21,73 @@ use super::{
 };
 use crate::invariants::facts::{TopicRun, TopicStep};
 
-/// The judge's own account of a partition.
+/// The checker's independent model of a topic partition's messages and consumer groups.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// The head as the shard has last written it. It is judged, and never believed.
+    /// The partition's head record, as last written by the shard. It is checked against the ledger and never trusted.
     pub(super) head: Head,
     pub(super) records: Records,
-    /// Whether a head was written, and whether a step has run since.
+    /// Whether the partition's head record was written. `has_begun` is set once the first command or expiry has run
+    /// since then.
     pub(super) exists: bool,
     has_begun: bool,
-    /// Whether the last step ran at level 5, and whether messages of level 4 were still parked before it.
+    /// Whether the last step ran at cluster level 5 or later. `may_search` is set if messages parked at level 4 also
+    /// remained before that step.
     lists_retries: bool,
     may_search: bool,
     limits: Limits,
     tuning: Tuning,
     is_ordered: bool,
-    /// All messages, by their offsets.
+    /// Every message ever published to the partition, indexed by offset.
     published: Vec<Value>,
-    /// The offsets whose keys are there, and those of them that are not parked.
+    /// The offsets of the messages whose keys exist. `listed` is the subset that is not parked.
     stored: BTreeSet<u64>,
     listed: BTreeSet<u64>,
     delayed: Vec<(Value, HiddenPeriod)>,
     ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
-    /// The puts and deletes of the step that is told next.
+    /// The messages written by the step that will be checked next, with their offsets. `deleted` holds the offsets that
+    /// the step deleted.
     written: Vec<(u64, Value)>,
     deleted: Vec<u64>,
-    /// The simulated time of the last step.
+    /// The simulated time of the partition's last command or expiry, in microseconds.
     pub last_micros: u64,
 }
 
 impl Ledger {
-    /// The offset of the next message.
+    /// Returns the offset that the next published message will get.
     #[must_use]
     pub fn next(&self) -> u64 {
         self.published.len() as u64
     }
 
-    /// Whether messages wait for their delay.
+    /// Checks whether any messages are still waiting for their publish delay to elapse.
     #[must_use]
     pub fn has_delayed(&self) -> bool {
         !self.delayed.is_empty()
     }
 
-    /// The longest delay or pause that a message is in, in microseconds.
+    /// Returns the longest publish delay, visibility timeout or retry delay of any pending message, in microseconds.
     #[must_use]
     pub fn longest_wait(&self) -> u64 {
         let delays = self.delayed.iter().map(|(_, hidden)| hidden.micros);
         delays.chain(self.groups.values().map(Deliveries::longest_wait)).max().unwrap_or(0)
     }
 
-    /// The time for which the partition remembers a deduplication id.
+    /// Returns how long the partition retains a deduplication id.
     #[must_use]
     pub fn dedup_window(&self) -> Ttl {
         self.tuning.dedup_window
     }
 
-    /// The places in which delayed messages and retries wait.
+    /// Returns the slots (timers and return queue entries) that hold delayed messages and retries.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         self.records.slots.keys().copied()
     }
 
-    /// A stored message that a group has neither settled nor given up as dead.
+    /// Returns the offset of a stored message that the consumer group has neither settled nor dead-lettered, if there
+    /// is one.
     #[must_use]
     pub fn unsettled_for(&self, group: &Name) -> Option<u64> {
         let Some(group) = self.groups.get(group) else { return self.reachable().first().copied() };
@@ -91,12 +96,12 @@ impl Ledger {
         self.stored.iter().copied().find(|offset| group.is_awaiting_retry(*offset) || is_new_or_open(*offset))
     }
 
-    /// The messages that a new group must get.
+    /// Returns the offsets of the messages that a new consumer group must receive.
     fn reachable(&self) -> &BTreeSet<u64> {
         if self.lists_retries { &self.stored } else { &self.listed }
     }
 
-    /// The stored messages that are dead for a group.
+    /// Returns the offsets of the stored messages that the consumer group has dead-lettered.
     pub fn dead_for(&self, group: &Name) -> impl Iterator<Item = u64> {
         self.stored
             .iter()
@@ -104,11 +109,12 @@ impl Ledger {
             .filter(move |offset| self.groups.get(group).is_some_and(|group| group.is_dead(*offset)))
     }
 
-    /// A subscriber moves on between two offsets. It has got the last message before `to`, if any, and no other.
+    /// Checks a subscriber's advance from offset `from` to offset `to`. `last` is the only message that it received, if
+    /// any, and must be the one just before `to`.
     ///
     /// # Errors
-    /// If that is another message, or it has passed over one that is stored and was always in the head. Only kv-client
-    /// scans for the others.
+    /// Fails if `last` is the wrong message, or if the subscriber skipped a stored message that was always listed in
+    /// the partition's head. Only kv-client scans for messages outside the head.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> CheckResult {
         let passed = from..to - u64::from(last.is_some());
         let is_right = (from..=self.next()).contains(&passed.end)
@@ -121,7 +127,7 @@ impl Ledger {
 
     pub(super) fn changed(&mut self, offset: u64, change: &Event) {
         match change.kind {
-            // The judge of expiry knows whether it is old enough.
+            // The expiry checker verifies that the message was old enough.
             EventKind::Expired => {
                 self.dropped += u64::from(self.stored.remove(&offset));
                 self.listed.remove(&offset);
@@ -131,7 +137,7 @@ impl Ledger {
         }
     }
 
-    /// The first head has made the partition, with the options and the groups that it has then.
+    /// Initializes the ledger with the options and consumer groups in the partition's first head record.
     pub(super) fn create(&mut self) {
         self.exists = true;
         self.limits = self.head.limits;
@@ -172,7 +178,8 @@ impl Ledger {
         let is_duplicate = matches!(run.result, Ok(TopicResult::Published(Publication { is_duplicate: true, .. })));
         let new = action.messages().filter(|_| !is_duplicate).unwrap_or_default();
 
-        // A command sweeps before it acts, so the messages that a rewind deletes are judged by the state before it.
+        // A command sweeps before it acts, so messages deleted during a rewind are checked against the state before the
+        // rewind.
         if matches!(action, TopicAction::Rewind(..)) {
             std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, None, &[]))?;
         }
@@ -192,7 +199,7 @@ impl Ledger {
         }
         self.end(times)?;
 
-        // Only the next claim shows whether entries of the return queue still have their messages.
+        // Only the next claim reveals whether the messages in the return queue still exist.
         if let (Some(name), Ok(TopicResult::Claimed(claimed))) = (action.group(), &run.result) {
             let can_claim = self.groups[name].can_claim(self.rules(times), times);
             let has_returns = self.records.extra.group(name).is_some_and(|group| group.returns.count() > 0);
@@ -202,7 +209,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Keys of the partition have expired, and the shard has done what follows from that.
+    /// Checks the changes that the shard made in response to the expiry of some of the partition's keys.
     pub(super) fn expired(&mut self, step: &TopicStep, times: &mut CommandTimes<'_>) -> CheckResult {
         self.begin(step, times)?;
         std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, None, &[]))?;
@@ -229,7 +236,8 @@ impl Ledger {
         }
     }
 
-    /// Changes the deliveries of a group.
+    /// Runs `change` on a consumer group's delivery state, after pruning dropped messages from it. Fails if the group
+    /// doesn't exist.
     fn with_group(
         &mut self,
         name: &Name,
@@ -256,7 +264,8 @@ impl Ledger {
             (TopicAction::Claim { group: name, count, visibility }, TopicResult::Claimed(claimed)) => {
                 self.groups.entry(name.clone()).or_default();
                 self.with_group(name, times, |group, ledger| {
-                    // While a shard searches for parked messages it may hold new ones back, but never pass over one.
+                    // While a shard searches for parked messages, it may withhold new messages, but must never skip
+                    // one.
                     let is_searching = ledger.may_search && !group.gets_new(claimed);
                     group.claimed(
                         claimed,
@@ -300,7 +309,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Forgets what a cancellation was allowed to delete. If the shard has deleted more, the counts will show it.
+    /// Removes the delayed messages and retries that a cancellation was allowed to delete. If the shard deleted more,
+    /// the later count checks detect it.
     fn cancel(&mut self, end: u64, slots: &[Slot]) {
         for (_, timer) in self.records.emptied.iter().filter(|(slot, _)| slots.contains(slot)) {
             match timer {
@@ -321,7 +331,8 @@ impl Ledger {
         let is_repeated =
             matches!(action, TopicAction::Publish(Publishing { id: Some(id), .. }) if self.ids.contains_key(&id[..]));
 
-        // At level 4 a sweep of the refused command would have parked more, so those may be in the way too.
+        // At level 4, the rejected command's sweep would have parked more messages, so those can count against the
+        // limit too.
         let may_park = self.head.needs_sweep && !self.lists_retries;
         let kept = self.stored.iter().filter(|offset| !self.reachable().contains(offset) || may_park);
         let kept =
@@ -394,7 +405,8 @@ impl Ledger {
         self.published.push(message);
     }
 
-    /// Notes the messages that a step has parked. [`Self::end`] judges them.
+    /// Records the messages that the current step parked (removed from the partition's list without deleting them).
+    /// [`Self::end`] checks them.
     fn take_parked(&mut self) {
         let Self { listed, head, deleted, records, .. } = self;
         let parked: Vec<_> = listed
@@ -408,7 +420,8 @@ impl Ledger {
         }
     }
 
-    /// A message is deleted by an expiry, or by a command that brings these new ones.
+    /// Checks and records the deletion of a message, either by an expiry or by a command `action` that publishes the
+    /// messages in `new`.
     fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> CheckResult {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
         let is_abandoned =
@@ -426,7 +439,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Whether a queue is done with a message.
+    /// Checks whether the topic is a queue and all of its consumer groups have settled the message.
     fn is_fully_settled(&self, offset: u64) -> bool {
         self.limits.is_queue && !self.groups.is_empty() && self.groups.values().all(|group| group.has_settled(offset))
     }
@@ -446,11 +459,11 @@ impl Ledger {
             .all(|(has, most)| *most == 0 || has <= most)
     }
 
-    /// Judges the records after a step.
+    /// Checks the partition's records against the ledger after a command or expiry.
     fn end(&mut self, times: &CommandTimes<'_>) -> CheckResult {
         ensure(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
 
-        // A parked message that is listed again was found by a search, or its retry has ended.
+        // A parked message can be listed again because a search found it or its retry finished.
         self.listed.extend(self.stored.iter().filter(|offset| self.head.stored.contains(**offset)));
         self.listed.extend(self.records.paged().filter(|offset| self.stored.contains(offset)));
         for (name, record) in std::mem::take(&mut self.records.groups) {
@@ -485,7 +498,8 @@ impl Ledger {
             && BTreeSet::from_iter(&head.groups).into_iter().eq(self.groups.keys());
         ensure(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
 
-        // After a rewind or the removal of a group, a retry that nobody needs may keep its message until it ends.
+        // After a rewind or the removal of a group, an obsolete retry may keep its message stored until the retry
+        // finishes.
         let is_kept = |offset| self.lists_retries && self.records.is_pinned(offset);
         let spent = self.listed.iter().find(|offset| self.is_fully_settled(**offset) && !is_kept(**offset));
         ensure(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
@@ -515,7 +529,7 @@ impl Ledger {
     }
 }
 
-/// The number of messages, and their bytes.
+/// Returns the number of messages and their total size in bytes.
 pub(super) fn size_of_all<'a>(messages: impl Iterator<Item = &'a Value>) -> (u64, u64) {
     messages.fold((0, 0), |(count, bytes), message| (count + 1, bytes + message.as_bytes().len() as u64))
 }

@@ -1,14 +1,15 @@
-//! The promises of topics (ours).
+//! Checks the guarantees of topics (specific to kv).
 //!
-//! The model plans commands by the core's own rules, so it would repeat their faults. This judge decides by none of them. It
-//! keeps a [`ledger`] of each partition's messages, and each group's [`deliveries`], from commands, results and changed
-//! keys. It shares only the names of keys and the decoders of records with the core.
+//! The model plans topic commands with the core's own logic, so it would reproduce any bugs in that logic. This checker
+//! uses none of that logic for its decisions. From commands, results and changed keys, it maintains a [`ledger`] of
+//! each partition's messages and the [`deliveries`] of each consumer group. It only shares key names and record
+//! decoders with the core.
 //!
-//! [`super::atomic`] and [`super::spread`] add that a command runs once, within its call, and that its caller hears that
-//! result. So the order of offsets is that of the calls.
+//! [`super::atomic`] and [`super::cross_shard`] additionally check that a command executes once, between its request
+//! and its response, and that the client receives that result. Offsets are therefore assigned in request order.
 //!
-//! *Left out*: the reasons of dead messages. The judge knows the bounds of pending and dead messages, but the drawn runs
-//! do not reach them.
+//! *Not checked*: the reasons stored with dead-lettered messages. The checker models the limits on pending and
+//! dead-lettered messages, but randomly generated runs don't reach them.
 
 mod backup;
 mod deliveries;
@@ -32,63 +33,74 @@ pub use self::{backup::judge_backup, ledger::Ledger};
 use super::expiry::ExpiryChecker;
 use crate::invariants::facts::{TopicRun, TopicStep};
 
-/// An append writes its own messages and no others, and none that was stored before.
+/// Name of the property that an append writes exactly its own messages, none of which was stored before.
 pub const STORED_ONCE: &str = "a publish is stored once";
-/// An append begins where the last one has ended.
+/// Name of the property that each append starts at the offset right after the previous append.
 pub const NO_GAP: &str = "offsets have no gap";
-/// A claim gets the retry that is due longest, or the oldest new message; in an ordered topic, one at a time. A subscriber
-/// skips none that is stored.
+/// Name of the property that a claim gets the longest-overdue retry or the oldest new message, one at a time in an
+/// ordered topic, and that a subscriber skips no stored message.
 pub const IN_ORDER: &str = "messages come in order";
-/// From level 4 on, whenever a claim could take either.
+/// Name of the property that, from cluster level 4, claims alternate between retries and new messages whenever both are
+/// available.
 pub const FAIR: &str = "retries and new messages take turns";
-/// Its timer fires once, and not before its delay has passed.
+/// Name of the property that a delayed message's timer fires exactly once, and not before the delay has elapsed.
 pub const ON_TIME: &str = "a delayed message comes once, after its delay";
-/// Otherwise a rolling restart would begin its visibility time or its pause anew.
+/// Name of the property that a shard keeps its clock running while a delivery is not yet due. Otherwise a rolling
+/// restart would reset the delivery's visibility timeout or retry delay.
 pub const TIME_RUNS: &str = "a shard keeps its time while a delivery is not due";
-/// Older builds apply the same entries, and know no other keys.
+/// Name of the property that a partition only writes the kinds of keys that its shard's level supports. Older builds
+/// apply the same log entries and don't know any other keys.
 pub const OWN_LEVEL: &str = "a partition follows the rules of its shard's level";
-/// Only age and limits drop a message earlier.
+/// Name of the property that a message is kept until all consumer groups have settled it, unless the topic's age or
+/// size limits drop it earlier.
 pub const KEPT: &str = "a message stays until all groups have settled it";
-/// It refuses only what does not fit, and its head counts all that it stores and drops.
+/// Name of the property that a partition only rejects messages that exceed its limits, and that its head record counts
+/// every message it stores or drops.
 pub const COUNTED: &str = "a partition keeps its limits and counts";
-/// By the shard's clock, and by simulated time as far as the clocks of the run allow.
+/// Name of the property that a message is not redelivered within its visibility timeout. This is measured both on the
+/// shard's clock and in simulated time, allowing for clock rates and jumps.
 pub const ONE_CONSUMER: &str = "one consumer has a message within its visibility time";
-/// Any other acknowledgement is refused, and its transaction with it.
+/// Name of the property that only the current holder of a delivery can settle it. Any other acknowledgement is
+/// rejected, along with its transaction.
 pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
-/// Each group settles each stored message or has it as dead, and each subscriber reads it.
+/// Name of the property that, once faults stop, every consumer group settles or dead-letters every stored message, and
+/// every subscriber reads it.
 pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
-/// From level 5 on, no message leaves the partition's list while it is stored, and no claim passes over one.
+/// Name of the property that, from cluster level 5, a stored message always stays in its partition's list and is never
+/// skipped by a claim.
 pub const REACHES_ALL: &str = "every message that a topic counts reaches every reader and every group";
-/// Head, groups and messages of a partition fit together.
+/// Name of the property that a partition's head record, consumer groups and messages are consistent with each other in
+/// a backup.
 pub const BACKED_UP: &str = "a backup has whole partitions";
-/// Its old deliveries are void, and each group gets the messages that it had not settled.
+/// Name of the property that a restore invalidates all earlier deliveries, and that each consumer group then receives
+/// the messages it had not settled.
 pub const RESTORED: &str = "a restored partition delivers what it owes";
 
-/// The error has the property that does not hold, and the evidence.
+/// The result of a topic check. An error holds the name of the violated property and a description of the evidence.
 pub type CheckResult = Result<(), (&'static str, String)>;
 
 fn ensure(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err((property, evidence())) }
 }
 
-/// The ledgers of all partitions.
+/// Checks the guarantees of topics by maintaining an independent ledger for each partition.
 #[derive(Debug, Default)]
 pub struct TopicChecker {
     ledgers: BTreeMap<Partition, Ledger>,
-    /// The simulated time of each command's first call.
+    /// The simulated time at which each command was first sent, keyed by the command's `Debug` output.
     calls: BTreeMap<String, u64>,
 }
 
-/// The times of a command.
+/// The timing context in which a topic command or expiry ran, along with the features of the shard's level.
 struct CommandTimes<'a> {
     shard: LogTime,
-    /// Whether the shard has level 4.
+    /// Whether the shard is at level 4 or later, which adds topic timers.
     has_timers: bool,
-    /// Whether it has level 5.
+    /// Whether the shard is at level 5 or later, where messages stay listed while they await a retry.
     lists_retries: bool,
     called_micros: u64,
     ran_micros: u64,
-    /// The rate of the fastest clock.
+    /// The rate of the fastest clock in the run, in millionths of true time.
     rate_ppm: u64,
     expiry: &'a mut ExpiryChecker,
 }
@@ -102,21 +114,22 @@ impl<'a> CommandTimes<'a> {
 }
 
 impl TopicChecker {
-    /// The ledger of a partition that exists.
+    /// Returns the ledger of a topic partition, or `None` if the partition doesn't exist.
     #[must_use]
     pub fn ledger(&self, partition: &Partition) -> Option<&Ledger> {
         self.ledgers.get(partition).filter(|ledger| ledger.exists)
     }
 
-    /// A caller is about to send a command.
+    /// Records that a client is about to send a topic command at simulated time `micros`.
     pub fn called(&mut self, command: &TopicCommand, micros: u64) {
         self.calls.entry(format!("{command:?}")).or_insert(micros);
     }
 
-    /// Any key has changed. The first head of a partition creates it.
+    /// Records a change to a key, ignoring keys that don't belong to a topic. The first write of a partition's head
+    /// record creates the partition.
     ///
     /// # Errors
-    /// If a head is no record, or a message has no head.
+    /// Fails if a record can't be decoded, or a message is written to a partition without a head record.
     pub fn changed(&mut self, change: &Event) -> CheckResult {
         let Some((partition, kind)) = Partition::of_key(change.key.as_bytes()) else { return Ok(()) };
         let rest = &change.key.as_bytes()[partition.prefix().len()..];
@@ -139,11 +152,12 @@ impl TopicChecker {
         Ok(())
     }
 
-    /// A command has run, and made the changes since the last one. No clock runs faster than `rate_ppm` millionths of true
-    /// time. `expiry` learns the age at which new messages may go.
+    /// Checks a topic command that was executed, attributing all changes recorded since the previous command to it.
+    /// `rate_ppm` is the rate of the fastest clock, in millionths of true time. The TTLs of new messages are recorded
+    /// in `expiry`.
     ///
     /// # Errors
-    /// If its result or its changes break a promise.
+    /// Fails if the command's result or changes violate a guarantee.
     pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut ExpiryChecker) -> CheckResult {
         let called_micros = self.calls.get(&format!("{:?}", run.command)).copied().unwrap_or(0);
         let judged = match self.ledgers.get_mut(&run.command.partition).filter(|ledger| ledger.exists) {
@@ -155,10 +169,11 @@ impl TopicChecker {
         judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
     }
 
-    /// The same after keys of a partition have expired.
+    /// Checks the changes that a shard made after some of a partition's keys expired. The timing parameters are as for
+    /// [`Self::ran`].
     ///
     /// # Errors
-    /// If the changes break a promise.
+    /// Fails if the changes violate a guarantee.
     pub fn expired(
         &mut self,
         partition: &Partition,
@@ -167,14 +182,14 @@ impl TopicChecker {
         rate_ppm: u64,
         expiry: &mut ExpiryChecker,
     ) -> CheckResult {
-        // No call shows when the leader has read its clock for an expiry.
+        // An expiry has no client request that would indicate when the leader read its clock.
         let mut times = CommandTimes::of(step, 0, ran_micros, rate_ppm, expiry);
         let judged = self.ledgers.entry(partition.clone()).or_default().expired(step, &mut times);
         judged.map_err(|(property, what)| (property, format!("{what}, in the expiry {step:?}")))
     }
 }
 
-/// The partition and the name of the group with this key.
+/// Parses a consumer group's key into its partition and group name. Returns `None` for any other key.
 #[must_use]
 pub fn group_of(key: &Key) -> Option<(Partition, Name)> {
     let (tag, name) = str::from_utf8(key.as_bytes()).ok()?.split_once("}g/")?;

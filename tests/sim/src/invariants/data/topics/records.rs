@@ -1,5 +1,5 @@
-//! The records of a partition beside its head and its messages, as the shard has last written them. They are judged,
-//! and never believed.
+//! A topic partition's records other than its head and messages, as last written by the shard. They are checked against
+//! the ledger and never trusted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use kv_core::{
 
 use super::{COUNTED, CheckResult, ensure, group_of, ledger::size_of_all};
 
-/// The records of one partition.
+/// The auxiliary records of one topic partition, such as its timers, pins and index pages.
 #[derive(Debug, Default)]
 pub(super) struct Records {
     pub(super) extra: Extra,
@@ -20,12 +20,13 @@ pub(super) struct Records {
     index: Index,
     pages: BTreeMap<u64, Offsets>,
     pub(super) has_clock: bool,
-    /// The options with which the partition was created, if it has any.
+    /// The tuning options in the first version of the partition's `Extra` record, if it has one.
     pub(super) first_tuning: Option<Tuning>,
-    /// The offsets that the head has not named at some time, although they were stored.
+    /// The offsets of messages that were at some point stored without being listed in the partition's head record.
     pub(super) ever_outside_head: BTreeSet<u64>,
-    /// The changes of the step that is judged next: the groups that it has written, the slots that a command has
-    /// emptied, the deduplication ids that have expired, and the messages that it has parked.
+    /// The offsets of the messages parked by the step that will be checked next. The following fields hold that step's
+    /// other changes: the groups that it wrote, the slots that a command emptied, and the deduplication ids that
+    /// expired.
     pub(super) newly_parked: Vec<u64>,
     pub(super) groups: Vec<(Name, Group)>,
     pub(super) emptied: Vec<(Slot, Timer)>,
@@ -33,7 +34,8 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// A key has changed. `rest` is all that follows the prefix of its partition.
+    /// Updates the records with a change to one of the partition's keys. `rest` is the part of the key after the
+    /// partition's prefix.
     pub(super) fn changed(&mut self, topic_id: u64, kind: KeyKind, rest: &[u8], change: &Event) -> CheckResult {
         let entry = Entry { revision: change.revision, value: change.value.clone() };
         let is_put = change.kind == EventKind::Put;
@@ -69,7 +71,7 @@ impl Records {
         Ok(())
     }
 
-    /// The offsets in all pages.
+    /// Returns all message offsets listed in the partition's index pages.
     pub(super) fn paged(&self) -> impl Iterator<Item = u64> {
         self.pages.values().flat_map(|page| page.from(0))
     }
@@ -82,7 +84,7 @@ impl Records {
         self.pins.contains_key(&offset)
     }
 
-    /// Whether the step has spent deletions on something other than messages.
+    /// Checks whether the step may have used its deletion budget on records other than messages.
     pub(super) fn has_swept(&self) -> bool {
         !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
     }
@@ -95,17 +97,18 @@ impl Records {
         self.slots.values().filter_map(|timer| if let Timer::Retry(retry) = timer { Some(retry) } else { None })
     }
 
-    /// The group that has this id.
+    /// Returns the name of the consumer group with the given id.
     pub(super) fn name_of(&self, group_id: u64) -> Option<&Name> {
         self.extra.groups.iter().find(|group| group.returns.group_id == group_id).map(|group| &group.name)
     }
 
-    /// The offsets for which a group has a retry in a timer, or in its return queue.
+    /// Returns the offsets for which a consumer group has a retry in a timer or in its return queue.
     pub(super) fn retried_by(&self, name: &Name) -> BTreeSet<u64> {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
-    /// The retries that the step has taken from a group's return queue, and whose offsets have a further retry.
+    /// Returns the retries that the current step took from a group's return queue and whose offsets still have another
+    /// retry waiting.
     pub(super) fn returned_duplicates(&self, name: &Name) -> Vec<Retry> {
         let returned = self.emptied.iter().filter_map(|emptied| match emptied {
             (Slot::Return { group_id, .. }, Timer::Retry(retry)) if self.name_of(*group_id) == Some(name) => {
@@ -117,7 +120,8 @@ impl Records {
         returned.filter(|retry| waiting.contains(&retry.offset)).collect()
     }
 
-    /// Demands that all counts are those of the keys. These messages are there, and not listed.
+    /// Checks that all counts in the partition's records match the keys that exist. `parked` holds the messages that
+    /// are stored but not listed.
     pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
         let extra = &self.extra;
         let amount = |(count, bytes)| MessageTotals { count, bytes };

@@ -1,5 +1,5 @@
-//! Restores a partition of a backup, and consumes it by the core's rules. As in a new cluster, its keys get other revisions
-//! and its clock begins again.
+//! Restores a topic partition from a backup and consumes it using the core's logic. As in a new cluster, the
+//! partition's keys get new revisions and its clock starts over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,13 @@ use kv_core::{
 
 use super::{CheckResult, RESTORED, ensure};
 
-/// The offsets that a group must get after a restore.
+/// The message offsets that a consumer group must receive after a restore.
 #[derive(Debug)]
 pub(super) struct ExpectedDeliveries {
-    /// Those that it had not settled, and the delayed ones.
+    /// The offsets that must be delivered once: the messages that the group had not settled, and the delayed messages.
     pub(super) once: BTreeSet<u64>,
-    /// Those of its timers and its return queue. After a rewind they may come twice, and they may have no attempt left.
+    /// The offsets in the group's retry timers and return queue. These can be delivered twice after a rewind, or not at
+    /// all if they have no attempts left.
     pub(super) retried: BTreeSet<u64>,
 }
 
@@ -31,7 +32,7 @@ pub(super) struct RestoredPartition<'a> {
 }
 
 impl<'a> RestoredPartition<'a> {
-    /// Writes the keys of a backup, and lets all timers of the partition fire.
+    /// Restores a partition by writing the backup's keys, and then fires all of the partition's timers.
     pub(super) fn new(partition: &'a Partition, backup: &[(Key, Entry)]) -> Self {
         let revision = backup.iter().map(|(_, entry)| entry.revision).max().unwrap_or_default();
         let mut restored = Self { partition, entries: BTreeMap::new(), revision };
@@ -50,8 +51,8 @@ impl<'a> RestoredPartition<'a> {
         restored
     }
 
-    /// Demands that no consumer of the old cluster can settle a message, and that a new one gets exactly those that the
-    /// group is owed. That includes one which was in its last attempt.
+    /// Checks that no consumer from the old cluster can settle a message, and that a new consumer receives exactly the
+    /// messages in `owed`. This includes any message that was on its last attempt.
     pub(super) fn consume(&mut self, name: &Name, before: &Group, owed: &ExpectedDeliveries) -> CheckResult {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);

@@ -1,4 +1,5 @@
-//! Wrong histories of a queue with the groups `a` and `b`. The core's rules make each right step, and a test forges the last.
+//! Tests that the topic checker rejects incorrect histories of a queue with the consumer groups `a` and `b`. The core's
+//! logic produces the correct steps, and each test tampers with the last one.
 
 use kv_core::{
     topic::{
@@ -58,7 +59,7 @@ fn deletes(offset: u64) -> impl FnOnce(&mut Plan) {
 }
 
 impl Fixture {
-    /// It has the messages `x` and `y`, and drops the oldest beyond three.
+    /// Creates a queue that holds the messages `x` and `y`, and drops its oldest message once it has more than three.
     fn new() -> Self {
         let limits = Limits { messages_max: 3, drops_oldest: true, is_queue: true, ..Limits::default() };
         let head = Head { limits, groups: vec![name("a"), name("b")], ..Head::default() };
@@ -85,7 +86,8 @@ impl Fixture {
         self.judge.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
     }
 
-    /// Expires the first key of this kind.
+    /// Expires the first key whose kind matches `is_it`, and lets `forge` tamper with the resulting writes before they
+    /// are checked.
     fn expire(
         &mut self,
         is_it: fn(KeyKind) -> bool,
@@ -130,7 +132,7 @@ impl Fixture {
         self.forge(action, |_| {})
     }
 
-    /// Claims a message, and returns the token.
+    /// Claims one message for a consumer group and returns the claim's token.
     fn claim(&mut self, group: &'static str) -> u64 {
         let mut result = None;
         self.forge(claim(group), |plan| result = plan.result.clone().ok()).unwrap();
@@ -294,7 +296,8 @@ fn a_key_of_level_4_is_refused_at_level_3() {
     assert_eq!(fixture.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }
 
-/// The rules of level 4 park the message of the 129th retry. A shard at level 5 must not.
+/// Level 4 parks the message of the 129th retry, removing it from the partition's list. Checks that this is reported as
+/// a violation for a shard at level 5.
 #[test]
 fn a_stored_message_that_leaves_the_list_is_found() {
     let postpone_by_rules_of = |level| {
@@ -318,14 +321,15 @@ fn a_stored_message_that_leaves_the_list_is_found() {
     assert_eq!(postpone_by_rules_of(Level::TOPIC_TIMERS), Err(REACHES_ALL));
 }
 
-/// The offset of the first retry for which a group's record has no place.
+/// The offset of the first retry that no longer fits in a consumer group's record.
 const FIRST_OVERFLOW_OFFSET: u64 = 128;
 
 fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
     TopicAction::Ack(name("a"), vec![Settlement { offset, token, verdict: Verdict::RetryAfter(Ttl::clamped(millis)) }])
 }
 
-/// A rewind delivers a message whose retry waits in a timer, and that delivery is postponed for a minute.
+/// Sets up a queue in which a rewind redelivers a message that already has a retry timer, and the new delivery is then
+/// postponed for a minute.
 fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
     let mut fixture = Fixture::new();
     fixture.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();
@@ -339,7 +343,7 @@ fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
     fixture.run(TopicAction::Rewind(name("a"), FIRST_OVERFLOW_OFFSET)).unwrap();
     let token = fixture.claim("a");
 
-    // Now 128 deliveries are due, so the old retry has to wait in the return queue until one of them leaves.
+    // Now 128 deliveries are due, so the old retry must wait in the return queue until one of them frees its slot.
     fixture.advance_time(SECOND);
     if old_timer_fires {
         fixture.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), |_| {}).unwrap();

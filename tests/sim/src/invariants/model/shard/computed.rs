@@ -1,6 +1,7 @@
-//! Increments in transactions, commands on topics, and expiries in topics in the model.
+//! Transactional increments, topic commands and topic expiries in the reference model.
 //!
-//! *Left out*: the bound on the bytes of heads that one entry reads. No simulated head comes near it.
+//! *Not modelled*: the limit on the total size of the partition heads that one log entry reads. No simulated head comes
+//! close to it.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use crate::invariants::{
 };
 
 impl Shard {
-    /// Whether one of its keys is locked, or any key of its partition.
+    /// Checks whether any of the transaction's keys is locked, or any key in the topic partition that it operates on.
     pub(super) fn meets_a_lock(&self, transaction: &Transaction) -> bool {
         self.locks.keys().any(|locked| {
             transaction.keys().any(|key| key == locked)
@@ -29,7 +30,7 @@ impl Shard {
         })
     }
 
-    /// The values of counters after their increments.
+    /// Computes the value of each counter after its increment, without writing it.
     pub(super) fn sums(&self, increments: &[(Key, i64)]) -> Result<Vec<(Key, Value)>, Refusal> {
         let sum = |(key, by): &(Key, i64)| {
             let old = self.entries.get(key).map(|old| &old.entry.value.as_bytes()[..]);
@@ -38,7 +39,8 @@ impl Shard {
         increments.iter().map(sum).collect()
     }
 
-    /// Runs a transaction's command on a topic, and then its increments.
+    /// Executes a transaction's topic command, if any, and then its increments. Returns the command's result and the
+    /// revisions of the increments.
     pub(super) fn compute(
         &mut self,
         transaction: &Transaction,
@@ -60,7 +62,8 @@ impl Shard {
         plan.result
     }
 
-    /// Expires keys, and then does what follows in their partitions.
+    /// Expires the given keys, and then applies the resulting changes to their topic partitions. Returns each expiry's
+    /// revision, or 0 if the key was not expired.
     pub(super) fn expire_all(&mut self, due: &[(LogTime, Key)]) -> Vec<Revision> {
         let mut revisions = Vec::new();
         let mut expired = BTreeMap::<_, Vec<_>>::new();

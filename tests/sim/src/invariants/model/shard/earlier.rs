@@ -1,4 +1,4 @@
-//! Earlier states of a shard in the model, which snapshots and backups must equal.
+//! Reconstructs a shard's earlier states in the reference model, which snapshots and backups must match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use kv_core::{
 
 use super::Shard;
 
-/// A part of the state, as it was before a change.
+/// An undo log record, which holds a part of the shard's state as it was before a change.
 #[derive(Clone, Debug)]
 pub(super) enum Undo {
     Entry(Key, Option<StoredEntry>),
@@ -22,18 +22,18 @@ pub(super) enum Undo {
     Arc(Arc),
 }
 
-/// The records within a shard's arc at one index.
+/// The records within a shard's arc of the hash ring, as of a given log index.
 #[derive(Clone, Debug)]
 pub struct EarlierState {
-    /// The arc.
+    /// The arc of the hash ring that the shard owned.
     pub arc: Arc,
-    /// The last time in the log.
+    /// The shard's time, which is the latest time recorded in its log up to this index.
     pub time: LogTime,
-    /// The entries.
+    /// The stored entry of each key.
     pub entries: BTreeMap<Key, StoredEntry>,
-    /// The locks.
+    /// The transaction lock on each locked key.
     pub locks: BTreeMap<Key, KeyLock>,
-    /// The commit list.
+    /// The commit list: the locks of committed transactions, each with the ring position of its primary shard.
     pub list: BTreeSet<(Position, LockId)>,
 }
 
@@ -42,7 +42,7 @@ impl Shard {
         self.undo_log.push((self.header.index, undo));
     }
 
-    /// The state after the entry at an index, which must be committed.
+    /// Reconstructs the shard's state after the log entry at `index`, which must be committed.
     pub(in crate::invariants::model) fn state_at(&self, index: LogIndex) -> EarlierState {
         let mut state = EarlierState {
             arc: self.header.arc.expect("only the meta shard has none"),
@@ -65,7 +65,7 @@ impl Shard {
             }
         }
 
-        // A parent keeps the records of its child for a while.
+        // After a split, the parent keeps its child's records for a while, so filter them out.
         let arc = state.arc;
         state.entries.retain(|key, _| arc.contains(ring::position(key.as_bytes())));
         state.locks.retain(|_, lock| arc.contains(lock.id().position));

@@ -1,4 +1,4 @@
-//! A shard of users' keys in the model: entries, sessions and counters.
+//! A data shard in the reference model, with its entries, sessions and counters.
 
 mod computed;
 pub(super) mod earlier;
@@ -33,40 +33,40 @@ use super::{
     sessions::{CommandPosition, Sessions},
 };
 
-/// The numbers that a shard has for its sessions.
+/// Size of the range of session ids available to each shard.
 const SESSION_NUMBERS: u64 = 1 << 40;
 
-/// The right state of one shard.
+/// The expected state of one data shard in the reference model.
 #[derive(Debug)]
 pub(super) struct Shard {
     header: StateHeader,
     entries: BTreeMap<Key, StoredEntry>,
     rows: BTreeSet<(LogTime, Key)>,
     locks: BTreeMap<Key, KeyLock>,
-    /// Committed locks, with the positions of their primary shards.
+    /// The locks of committed transactions, each with the ring position of its primary shard.
     commit_list: BTreeSet<(Position, LockId)>,
-    /// The effects of commands that nobody has taken yet.
+    /// The effects of applied commands that the model has not collected yet.
     pub(super) effects: Vec<Effect>,
-    /// All changes, with the indexes of their entries.
+    /// An undo record for every change, with the index of the log entry that made the change.
     undo_log: Vec<(LogIndex, Undo)>,
     sessions: Sessions,
     sum: RecordSum,
-    /// The sessions that are kept for shards that were split off, by their keys.
+    /// The session records retained for child shards that were split off, by record key.
     child_sessions: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Shards that the last entry has split off, with the index of the split.
+    /// The child shards that the last entry split off, each with the log index of the split.
     split_off: Vec<(ShardId, LogIndex, Shard)>,
-    /// Bytes of all entries.
+    /// Total size of all entries, in bytes.
     bytes: u64,
-    /// Those of them that are left of other shards.
+    /// The part of `bytes` that is left over from splits and now belongs to other shards.
     leftover_bytes: u64,
-    /// The most bytes that the present arc has had.
+    /// The peak size of the entries in the shard's current arc, in bytes.
     peak_bytes: u64,
-    /// That figure at each split.
+    /// The value of `peak_bytes` at each of the shard's splits.
     pub(super) sizes_at_splits: Vec<u64>,
 }
 
 impl Shard {
-    /// The state after a founding.
+    /// Creates a shard's initial state after bootstrap, with the given header and no records.
     pub(super) fn bootstrapped(header: StateHeader, bounds: SessionBounds) -> Self {
         Self {
             header,
@@ -87,12 +87,12 @@ impl Shard {
         }
     }
 
-    /// The shards that the last entry has split off.
+    /// Removes and returns the child shards that the last applied entry split off.
     pub(super) fn take_split_off(&mut self) -> Vec<(ShardId, LogIndex, Self)> {
         std::mem::take(&mut self.split_off)
     }
 
-    /// Whether records are left of a shard that was split off.
+    /// Checks whether the shard still has leftover records that belong to a child shard split off from it.
     pub(super) fn has_leftovers(&self) -> bool {
         !self.child_sessions.is_empty()
             || !self.locks.keys().all(|key| self.owns(key))
@@ -104,7 +104,8 @@ impl Shard {
         &self.header
     }
 
-    /// The keys of its arc that have a deadline, or have had one that is still recorded.
+    /// Returns the keys owned by this shard that have an expiry deadline, or an obsolete deadline that is still
+    /// recorded.
     pub(super) fn keys_with_deadlines(&self) -> impl Iterator<Item = &Key> {
         let timed = self.entries.iter().filter(|(_, stored)| stored.deadline.is_some()).map(|(key, _)| key);
         timed.chain(self.rows.iter().map(|(_, key)| key)).filter(|key| self.owns(key))
@@ -135,7 +136,7 @@ impl Shard {
         self.sum.digest(&self.header)
     }
 
-    /// A short description of the contents.
+    /// Returns a short summary of the shard's contents for error messages.
     pub(super) fn summary(&self) -> String {
         let entries = self.entries.len();
         let sessions = self.sessions.count();
@@ -143,7 +144,7 @@ impl Shard {
         format!("{entries} entries, {sessions} sessions, revision {revision} at {}", self.header.index)
     }
 
-    /// Applies the next entry of the log.
+    /// Applies the shard's next log entry and returns the outcomes of its commands.
     pub(super) fn apply(
         &mut self,
         index: LogIndex,
@@ -319,8 +320,8 @@ impl Shard {
         CommandOutcome::Divided
     }
 
-    /// Deletes a child's records one by one. The header gets the sum and size that they really had, so the digest of a
-    /// replica differs if the entry states others.
+    /// Deletes the records of a split-off child shard one by one. The header records their actual checksum and size, so
+    /// a replica's digest differs from the model's if the log entry states wrong values.
     fn drop_child(&mut self, shard: ShardId) -> CommandOutcome {
         let Some(at) = self.header.offshoots.iter().position(|child| child.split.child == shard) else {
             return CommandOutcome::Divided;
@@ -355,7 +356,7 @@ impl Shard {
         CommandOutcome::Divided
     }
 
-    /// Removes a record if it is left of a shard that was split off.
+    /// Removes the record with the given record key, if it is left over from a child shard that was split off.
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
         let split_children = &self.header.offshoots;
@@ -398,7 +399,7 @@ impl Shard {
         }
     }
 
-    /// Sets or removes the entry of a key.
+    /// Sets or removes a key's entry, and updates the checksum, the size and the undo log.
     fn set_entry(&mut self, key: &Key, entry: Option<StoredEntry>) {
         let record_key = entry_key(key);
         if let Some(record) = entry.as_ref().map(StoredEntry::encode) {
@@ -416,7 +417,8 @@ impl Shard {
         self.push_undo(Undo::Entry(key.clone(), old));
     }
 
-    /// Sets or removes the record that orders a key by a deadline.
+    /// Adds a key to the deadline index if `is_held` is set, and removes it otherwise. The index orders keys by expiry
+    /// deadline.
     fn set_deadline_row(&mut self, deadline: LogTime, key: &Key, is_held: bool) {
         let row = (deadline, key.clone());
         let record = [&b"d"[..], &deadline.0.to_be_bytes(), key.as_bytes()].concat();

@@ -1,4 +1,5 @@
-//! The steps of transactions over shards in the model. It knows no bound of locks or lists: no run comes near them.
+//! The two-phase commit steps of cross-shard transactions in the reference model. Limits on locks and commit lists are
+//! not modelled, because no run comes close to them.
 
 use std::collections::BTreeSet;
 
@@ -55,10 +56,10 @@ impl Shard {
             }
         };
 
-        // The judge takes the times to live from the call.
+        // The checker takes the TTLs from the client's request instead.
         self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::TtlSet(..))).for_each(drop);
 
-        // An outcome leaves out the changes that the shard has computed.
+        // The outcome omits changes that the shard computed itself.
         let is_named =
             |key: &Key| step.transaction().is_some_and(|own| own.mutations.iter().any(|one| one.key == *key));
         let changes = self.effects[first_effect..].iter().filter_map(|effect| match effect {
@@ -72,7 +73,8 @@ impl Shard {
         CommandOutcome::Stepped(Box::new(StepOutcome { answer, changes: changes.collect() }))
     }
 
-    /// A lock in its arc, or one on its list.
+    /// Describes a lock that is still held in this shard's arc or is still on its commit list, or returns `None` if
+    /// there is no such lock.
     pub(in crate::invariants::model) fn leftover_lock(&self) -> Option<String> {
         let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
         lock.or_else(|| {
@@ -133,7 +135,8 @@ impl Shard {
         outcome
     }
 
-    /// Runs the primary shard's own part as a transaction, and merges its results with those of the locks.
+    /// Executes the primary shard's own part of a cross-shard transaction, and merges the results with those of the
+    /// locks granted by other shards.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let whole = &decide.transaction;
         let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);
@@ -217,7 +220,7 @@ impl Shard {
             .push(Effect::LockReleased(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
     }
 
-    /// Sets or removes the lock of a key.
+    /// Sets or removes a key's transaction lock, and updates the checksum and the undo log.
     pub(super) fn set_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
         self.push_undo(Undo::Lock(key.clone(), self.locks.get(key).cloned().map(Box::new)));
         if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(KeyLock::record) {
@@ -230,7 +233,7 @@ impl Shard {
         }
     }
 
-    /// Puts a lock on the list of a primary shard, or takes it off.
+    /// Adds a lock to the primary shard's commit list, or removes it from the list.
     pub(super) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
         self.push_undo(Undo::Listed(primary, lock, self.commit_list.contains(&(primary, lock))));
         if is_listed && self.commit_list.insert((primary, lock)) {

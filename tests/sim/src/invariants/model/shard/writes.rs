@@ -1,4 +1,4 @@
-//! Writes, transactions and expiries in the model.
+//! Writes, transactions and expiries in the reference model.
 
 use kv_core::{
     command::{
@@ -18,7 +18,7 @@ use crate::invariants::model::{
 };
 
 impl Shard {
-    /// Runs a write or a transaction, unless its session knows the outcome.
+    /// Executes a write or transaction, unless its session already has a cached outcome for it.
     pub(super) fn run_once(&mut self, at: CommandPosition, command: &Command) -> CommandOutcome {
         if let Some(stamp) = command.stamp()
             && let SessionLookup::Cached(outcome) = self.sessions.look_up(stamp, at)
@@ -143,7 +143,8 @@ impl Shard {
         self.entries.get(key).map_or(Revision(0), |held| held.entry.revision)
     }
 
-    /// Removes the row of a key's deadline, and adds that of a new one. A put that reads nothing leaves the old row.
+    /// Removes a key's current deadline from the deadline index. If `ttl` is set, adds a new deadline and returns it. A
+    /// blind put doesn't call this, and so leaves the old deadline in the index.
     pub(super) fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
         if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
             self.set_deadline_row(old, key, false);
@@ -154,7 +155,8 @@ impl Shard {
         Some(deadline)
     }
 
-    /// The deadline of a key that a transaction writes.
+    /// Returns the expiry deadline for a key that a transaction puts, and updates the deadline index if the put sets a
+    /// new TTL.
     pub(super) fn deadline_after_put(&mut self, key: &Key, lifetime: Lifetime) -> Option<LogTime> {
         match lifetime {
             Lifetime::Forever => None,
