@@ -61,8 +61,8 @@ impl PeriodicBackup<'_> {
         let mut has_cluster_failed = false;
         loop {
             let began = Instant::now();
-            // `last_prune` is only set again on success, so a failure forces a full run. A quick run would not find the
-            // files that the failed run already uploaded.
+            // `last_prune` is only set again on success, so the run after a failure lists the whole store. A quick run
+            // would not find the files that the failed run already uploaded.
             let recent = last_prune.take().filter(|last| last.is_recent(self.options.retention.last));
 
             let result = self.session.with_progress(self.take_one(recent.is_some(), has_cluster_failed)).await;

@@ -128,9 +128,9 @@ fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
 }
 
-/// Describes the hosts that run nodes which have yet to join the cluster, or returns `None` if there are none. Such
-/// nodes are ignored while they can't join because an older node or an upgrade hold keeps the cluster's feature level
-/// too low.
+/// Describes the hosts that run nodes which have yet to join the cluster, or returns `None` if there are none. Also
+/// returns `None` while no such node can join, because a node on an older version or an upgrade hold keeps the
+/// cluster's feature level too low.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
     let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());

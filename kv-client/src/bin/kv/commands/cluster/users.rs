@@ -98,7 +98,7 @@ pub(crate) struct Grant {
     /// Allow taking backups, which contain all keys and all users
     #[arg(long, group = "right")]
     backup: bool,
-    /// Also allow changing the cluster and its users
+    /// Allow changing the cluster and its users; includes --monitor
     #[arg(long, group = "right")]
     admin: bool,
 }
