@@ -119,8 +119,8 @@ pub struct Collect<'a> {
 
 impl<'a> Collect<'a> {
     /// Also collects orphaned pieces, which no manifest or upload registration references. An interrupted restore can
-    /// leave such pieces behind. One deep collection starts their grace period, and a later one deletes them. This
-    /// costs one scan and the memory for one id per blob.
+    /// leave such pieces behind. One deep collection starts their grace period, and a later one deletes them. For each
+    /// blob in the bucket, a deep collection makes one scan request and keeps one id in memory.
     ///
     /// A writer also leaves orphaned pieces if it is suspended for longer than its lease plus the grace period, then
     /// writes more pieces, and then crashes.

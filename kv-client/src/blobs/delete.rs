@@ -14,8 +14,8 @@ impl Bucket {
     ///
     /// # Errors
     /// Fails for the same reasons as [`Client::delete`](crate::Client::delete). If a disk is full, the [grace
-    /// period](Bucket::grace) can't be recorded, so the call returns `DiskFull` unless the grace period is zero. In
-    /// that case the call deletes the pieces itself.
+    /// period](Bucket::grace) can't be recorded, so the call returns `DiskFull`. With a grace period of zero, it
+    /// instead deletes the pieces itself.
     pub fn delete(&self, name: impl AsRef<str>) -> DeleteBlob {
         DeleteBlob { bucket: self.clone(), name: name.as_ref().to_owned(), condition: None }
     }

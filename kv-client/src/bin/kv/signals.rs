@@ -1,8 +1,8 @@
 //! Handles SIGINT and SIGTERM, which terminate the process unless the running command listens for them.
 //!
-//! Linux delivers a signal to a container's init process (PID 1) only if it has a handler installed. In that case, a
-//! thread emulates the default action. Commands must listen for signals through this module, so that the thread knows
-//! which signals they handle.
+//! Linux delivers a signal to a container's init process (PID 1) only if that process has installed a handler. So when
+//! `kv` runs as PID 1, a thread handles both signals and emulates the default action. Commands must listen for signals
+//! through this module, so that the thread knows which signals they handle.
 
 use std::{
     io,

@@ -28,7 +28,7 @@ pub(crate) enum Format {
 /// Writes results to standard output.
 #[derive(Debug)]
 pub(crate) struct Output {
-    /// The output format: either the one selected with `--output`, or the default for the kind of output.
+    /// The output format selected with `--output`. The default is a table on a terminal, and raw otherwise.
     pub(crate) format: Format,
     is_terminal: bool,
     /// Whether the warning about an ambiguous raw line (one with an embedded tab or newline) has already been printed.

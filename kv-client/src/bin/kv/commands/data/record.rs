@@ -20,11 +20,11 @@ use crate::output::shown;
 pub(crate) struct Record {
     /// The operation to perform, such as `put` or `get`. Valid only in `kv txn`.
     pub(crate) op: Option<String>,
-    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which takes the field before `ttl` can
-    /// reject it.
+    /// Whether a put keeps the key's time to live. Valid only in `kv txn`, which removes the field from the record. If
+    /// it is still `true`, `Record::ttl` fails.
     pub(crate) keep_ttl: Option<bool>,
-    /// The amount to add to a counter. Valid only in an `incr` of `kv txn`, which takes the field before `ttl` can
-    /// reject it.
+    /// The amount to add to a counter. Valid only in an `incr` of `kv txn`, which removes the field from the record. If
+    /// it is still set, `Record::ttl` fails.
     pub(crate) by: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,

@@ -23,8 +23,8 @@ use crate::{
     output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
 
-/// How long to wait after a signal for an output write in progress to finish. The consumer may already have received
-/// all of the data.
+/// How long to wait after a signal for a write to standard output to finish. The process that reads the output may
+/// already have received all of the data.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// A stream of the signals that ask `kv` to exit. A signal that arrives while the stream is not being polled is

@@ -77,8 +77,8 @@ pub(crate) struct ProcessTree {
     /// id reuse.
     members: BTreeMap<u32, String>,
     /// The processes that existed before the command started, used to recognize children that `kv` inherited, for
-    /// example through a shell's `exec`. `None` if `kv` can't adopt orphans, or if another command was running at the
-    /// time.
+    /// example through a shell's `exec`. The map is empty if `kv` had no children. `None` if `kv` can't adopt orphans,
+    /// or if another command was running at the time.
     preexisting_children: Option<BTreeMap<u32, Process>>,
 }
 
